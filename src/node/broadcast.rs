@@ -130,6 +130,13 @@ pub trait Listener: Send + Sync {
     fn on_message(&self, message: &TopicMessage) -> u64;
 }
 
+/// A table of one node, in which the other nodes can
+/// [look up](crate::service::broadcast::BroadcastService::look_up) what they lack.
+pub trait Directory: Send + Sync {
+    /// Returns the entry for `name`. Implementations must not block.
+    fn get(&self, name: &Key) -> Option<Key>;
+}
+
 /// The messages that wait for one subscriber.
 struct Mailbox {
     state: Mutex<MailboxState>,
@@ -210,11 +217,13 @@ impl PatternShares {
     }
 }
 
-/// The subscriptions and listeners of one node.
+/// The subscriptions, listeners and directories of one node.
 pub(crate) struct SubscriptionRegistry {
     scopes: RwLock<BTreeMap<Scope, SubscribersByName>>,
     pub(crate) gaps: GapTracker,
     listeners: RwLock<Vec<(Namespace, Weak<dyn Listener>)>>,
+    /// A directory takes the place of the topics of its namespace.
+    directories: RwLock<BTreeMap<Namespace, Weak<dyn Directory>>>,
     next_subscriber_id: AtomicU64,
     subscription_budget: Arc<ByteBudget>,
     /// The pool for mailboxes and payloads.
@@ -235,6 +244,7 @@ impl SubscriptionRegistry {
             scopes: RwLock::default(),
             gaps: GapTracker::default(),
             listeners: RwLock::default(),
+            directories: RwLock::default(),
             next_subscriber_id: AtomicU64::new(0),
             subscription_budget: ByteBudget::new(max_bytes),
             message_pool,
@@ -272,6 +282,10 @@ impl SubscriptionRegistry {
         listeners.push((namespace, listener));
     }
 
+    pub(crate) fn set_directory(&self, namespace: Namespace, directory: Weak<dyn Directory>) {
+        self.directories.write().insert(namespace, directory);
+    }
+
     /// Returns the number of distinct topics or patterns that have subscribers.
     pub(crate) fn name_count(&self, scope: Scope) -> usize {
         self.scopes.read().get(&scope).map_or(0, BTreeMap::len)
@@ -306,7 +320,13 @@ impl SubscriptionRegistry {
                 let count = |name| Some(scopes.get(&topics)?.get(name)?.len() as u64);
                 result.counts.extend(names.iter().map(|name| count(name).unwrap_or(0)));
             }
-            BroadcastOperation::ListTopics(prefix) => result.names = self.list(topics, prefix),
+            BroadcastOperation::ListTopics(name) => {
+                let directory = self.directories.read().get(&namespace).and_then(Weak::upgrade);
+                result.names = match directory {
+                    Some(directory) => directory.get(name).into_iter().collect(),
+                    None => self.list(topics, name),
+                };
+            }
             BroadcastOperation::ListPatterns => result.names = self.list(patterns, &Key::new(b"")),
         }
         result

@@ -22,6 +22,9 @@ pub(crate) const SCRIPT_NAMESPACE: Namespace = Namespace(3);
 /// keyspace and a slash. A keyspace name contains no slash, and no special character of a pattern.
 const OTHER_DATABASES: Namespaces = Namespaces { ordinary: Namespace(4), sharded: Namespace(5) };
 
+/// The namespace in which nodes look up each other's `SCAN` cursors. It has no channels.
+pub(crate) const CURSOR_NAMESPACE: Namespace = Namespace(6);
+
 /// The version from which databases have their own channels. Until an upgrade is finalized, the
 /// subscribers on older nodes must still receive the messages of the upgraded ones.
 const SEPARATE_CHANNELS_SINCE: ProtocolVersion = ProtocolVersion(2);

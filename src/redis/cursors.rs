@@ -2,14 +2,19 @@
 //!
 //! A scan continues after the last key of the previous page, but clients need a cursor that fits in
 //! an integer. The cursor is therefore a hash of that key, and each node caches the keys of the
-//! cursors that it has issued. Any other node can find the key by listing keys until the hash
-//! matches.
+//! cursors that it has issued. Any other node requests the key from its peers. If none has it any
+//! more, the key can still be found by listing keys until the hash matches.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
 
 use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::types::{Key, Sha256};
+use coterie_node::broadcast::Directory;
+use coterie_node::service::Node;
 use parking_lot::Mutex;
+
+use crate::channels::CURSOR_NAMESPACE;
 
 /// Maximum number of cached cursors. When the cache is full, it evicts the oldest cursor of the
 /// user who holds the most cursors.
@@ -48,6 +53,14 @@ impl CachedCursors {
 }
 
 impl CursorCache {
+    /// Creates a cache that the peers of `node` can read.
+    pub(crate) fn new(node: &Node) -> Arc<CursorCache> {
+        let cache = Arc::new(CursorCache::default());
+        let directory: Weak<CursorCache> = Arc::downgrade(&cache);
+        node.broadcasts.set_directory(CURSOR_NAMESPACE, directory);
+        cache
+    }
+
     /// Returns the cursor that continues after `key`, and caches it.
     pub(crate) fn issue(&self, user: UserId, key: &Key) -> u64 {
         let cursor = cursor_after(key);
@@ -62,9 +75,24 @@ impl CursorCache {
         cursor
     }
 
-    /// Returns the key after which a cursor continues, if it is cached.
-    pub(crate) fn get(&self, cursor: u64) -> Option<Key> {
+    /// Returns the key after which a cursor continues, if any reachable node has cached it.
+    pub(crate) async fn find(&self, node: &Node, cursor: u64) -> Option<Key> {
+        match self.cached_key(cursor) {
+            None => {
+                node.broadcasts.look_up(CURSOR_NAMESPACE, Key::new(&cursor.to_be_bytes())).await
+            }
+            cached => cached,
+        }
+    }
+
+    fn cached_key(&self, cursor: u64) -> Option<Key> {
         self.0.lock().keys.get(&cursor).cloned()
+    }
+}
+
+impl Directory for CursorCache {
+    fn get(&self, name: &Key) -> Option<Key> {
+        self.cached_key(u64::from_be_bytes(name.as_bytes().try_into().ok()?))
     }
 }
 
@@ -79,9 +107,9 @@ mod tests {
         let key = |number: usize| Key::from(number.to_string());
         let issue = |number| cache.issue(UserId(1), &key(number));
         let cursors: Vec<u64> = (0..MAX_CURSORS).map(issue).collect();
-        assert_eq!(cache.get(other), Some(Key::from("other")));
+        assert_eq!(cache.cached_key(other), Some(Key::from("other")));
         assert!(cursors.iter().all(|cursor| (1..1 << 53).contains(cursor)));
-        assert_eq!(cache.get(cursors[0]), None);
-        assert_eq!(cache.get(cursors[1]), Some(key(1)));
+        assert_eq!(cache.cached_key(cursors[0]), None);
+        assert_eq!(cache.cached_key(cursors[1]), Some(key(1)));
     }
 }

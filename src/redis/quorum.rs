@@ -2,7 +2,7 @@
 //!
 //! A quorum keyspace has no leader that could execute a command. It supports only the commands that
 //! map to a single-key request, and multi-key commands that map to one such request per key.
-//! Commands for the same partition run in order.
+//! A pipeline runs in *waves*, each of which has at most one command for a partition.
 //!
 //! In a record keyspace, a string is a bare value or counter, a set is a bare set, and a hash has
 //! named fields.
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use coterie_core::collection::ValueKind;
 use coterie_core::collection::store::transaction::KeyLookups;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{IntegerBounds, Operation, Reply, RequestError};
+use coterie_core::kv::{IntegerBounds, Operation, Reply, Request, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::command::SetUpdate;
 use coterie_core::shard::value::decode_set_elements;
@@ -26,7 +26,7 @@ use coterie_core::version::fields::{
     FieldAction, FieldOperation, FieldValue, Fields, decode_fields,
 };
 use coterie_node::config::PipelineOrder;
-use coterie_node::frontend::executor::Executor;
+use coterie_node::frontend::batch::call_many;
 use coterie_node::service::requests::ResolvedKeyspace;
 use coterie_redis_engine::arguments::{parse_integer, substring, to_key, to_value};
 use coterie_redis_engine::batch::Unit;
@@ -39,14 +39,15 @@ use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
 use coterie_redis_engine::scan::{ScanTarget, parse_cursor};
 use coterie_redis_engine::table;
+use futures_util::FutureExt;
 
 use crate::binary_names::{from_stored_name, to_stored_name};
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::scan_filters::{inline_type_name, scan_entries};
 
-/// Maximum number of requests that one connection has in flight.
-const MAX_CONCURRENT_REQUESTS: usize = 128;
+/// Maximum number of single-key commands that one connection has in flight.
+const MAX_CONCURRENT_COMMANDS: usize = 256;
 
 /// The part of a command that concerns one key.
 struct KeyCommand<'a> {
@@ -156,7 +157,7 @@ async fn execute_pipeline(
     if is_concurrent && let Ok(attached) = node.cluster.require_cluster_components() {
         let partitioning = ResolvedKeyspace::Quorum(database.layout.id).partitioning(attached);
         let partition = |key: &Argument| partitioning.partition_for_key(&to_key(key));
-        return execute_concurrently(database, commands, partition, replies).await;
+        return Box::pin(execute_concurrently(database, commands, partition, replies)).await;
     }
     for command in commands {
         replies.push(execute_on_key(database, command).await);
@@ -164,7 +165,10 @@ async fn execute_pipeline(
 }
 
 /// Executes commands concurrently, except that those with the same `order_by` value run in order.
-async fn execute_concurrently<K: Clone + Ord>(
+///
+/// Such commands cannot share a message. A reader could find the later write on one replica, and
+/// then miss the earlier one on the others.
+async fn execute_concurrently<K: Ord>(
     database: &Database<'_>,
     commands: &[KeyCommand<'_>],
     order_by: impl Fn(&Argument) -> K,
@@ -172,30 +176,66 @@ async fn execute_concurrently<K: Clone + Ord>(
 ) {
     let first = replies.len();
     replies.resize(first + commands.len(), RespValue::Null);
-    let slots = commands.iter().zip(&mut replies[first..]);
-    let mut slots: Vec<_> =
-        slots.map(|(command, reply)| (order_by(command.key), command, reply)).collect();
-    // The sort is stable, so the commands of each group stay in order.
-    slots.sort_by(|left, right| left.0.cmp(&right.0));
-    let mut executor =
-        Executor::new(MAX_CONCURRENT_REQUESTS, |group| execute_group(database, group));
-    for group in slots.chunk_by_mut(has_same_order_key) {
-        executor.submit(Vec::<K>::new(), group);
+    let waves = divide_into_waves(commands.iter().map(|command| order_by(command.key)));
+    for wave in &waves {
+        for positions in wave.chunks(MAX_CONCURRENT_COMMANDS) {
+            let together = Vec::from_iter(positions.iter().map(|position| &commands[*position]));
+            for (position, reply) in
+                positions.iter().zip(execute_together(database, &together).await)
+            {
+                replies[first + position] = reply;
+            }
+        }
     }
-    while executor.next_output().await.is_some() {}
 }
 
-/// A command with the value that orders it, and the destination of its reply.
-type Slot<'a, K> = (K, &'a KeyCommand<'a>, &'a mut RespValue);
-
-fn has_same_order_key<K: Eq>(left: &Slot<'_, K>, right: &Slot<'_, K>) -> bool {
-    left.0 == right.0
+/// Returns the positions of the first occurrence of each value, then of the second, and so on.
+fn divide_into_waves<K: Ord>(values: impl Iterator<Item = K>) -> Vec<Vec<usize>> {
+    let mut waves: Vec<Vec<usize>> = Vec::new();
+    let mut occurrences = BTreeMap::new();
+    for (position, value) in values.enumerate() {
+        let earlier: &mut usize = occurrences.entry(value).or_default();
+        match waves.get_mut(*earlier) {
+            Some(wave) => wave.push(position),
+            None => waves.push(vec![position]),
+        }
+        *earlier += 1;
+    }
+    waves
 }
 
-async fn execute_group<K>(database: &Database<'_>, group: &mut [Slot<'_, K>]) {
-    for (_, command, reply) in group {
-        **reply = execute_on_key(database, command).await;
+/// Executes independent commands, whose requests share their messages to the replicas.
+async fn execute_together(database: &Database<'_>, commands: &[&KeyCommand<'_>]) -> Vec<RespValue> {
+    let mut stages = Vec::from_iter(commands.iter().map(|command| Stage::first(database, command)));
+    loop {
+        let mut positions = Vec::new();
+        let mut requests = Vec::with_capacity(commands.len());
+        for (position, stage) in stages.iter().enumerate() {
+            if let Some(operation) = stage.operation() {
+                let key = to_key(commands[position].key);
+                positions.push(position);
+                requests.push(Request { key, operation, options: database.options.clone() });
+            }
+        }
+        if requests.is_empty() {
+            break;
+        }
+        let advance = |index: usize, result: Result<Reply, RequestError>| {
+            stages[positions[index]].next(database, commands[positions[index]], result)
+        };
+        let call = || call_many(database.client.node, &requests, advance).map(Ok);
+        let advanced = database.client.unless_abandoned(call).await.unwrap_or_else(|error| {
+            (0..requests.len()).map(|index| advance(index, Err(error.clone()))).collect()
+        });
+        for (position, stage) in positions.into_iter().zip(advanced) {
+            stages[position] = stage;
+        }
     }
+    let mut replies = Vec::with_capacity(commands.len());
+    for (stage, command) in stages.into_iter().zip(commands) {
+        replies.push(stage.into_reply(database, command).await);
+    }
+    replies
 }
 
 /// Executes a multi-key command as one request for each key.
@@ -217,7 +257,7 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
     }
     let mut replies = Vec::new();
     database.client.replies.start_command();
-    execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
+    Box::pin(execute_concurrently(database, &parts, Argument::clone, &mut replies)).await;
     if command.returns_array() {
         database.client.replies.check_read_size()?;
     }
@@ -229,56 +269,152 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
 }
 
 async fn execute_on_key(database: &Database<'_>, command: &KeyCommand<'_>) -> RespValue {
-    let result = match command.operation {
-        QuorumOperation::Read(read) => execute_read(database, command, read).await,
-        QuorumOperation::Write(write) => execute_write(database, command, write).await,
-    };
-    result.unwrap_or_else(|error| error)
+    let mut stage = Stage::first(database, command);
+    while let Some(operation) = stage.operation() {
+        let result = database.request(to_key(command.key), operation).await;
+        stage = stage.next(database, command, result);
+    }
+    stage.into_reply(database, command).await
 }
 
-async fn execute_read(
+/// How far the command for one key has come.
+enum Stage {
+    Read(KeyRead, Operation),
+    /// The reply needs something that the write does not report: whether the key had a TTL, or
+    /// whether a deleted key existed. Only record keyspaces report the latter.
+    ReadBeforeWrite(KeyWrite, Operation),
+    Write {
+        write: KeyWrite,
+        operation: Operation,
+        deletes_value: bool,
+    },
+    /// The fields or members have been read, and remain to be matched against the pattern.
+    Scan(Vec<(Bytes, Option<Bytes>)>, ScanTarget),
+    Done(RespValue),
+}
+
+impl Stage {
+    fn first(database: &Database<'_>, command: &KeyCommand<'_>) -> Stage {
+        let stage = match command.operation {
+            QuorumOperation::Read(read) => start_read(database, command, read),
+            QuorumOperation::Write(write) => start_write(database, command, write),
+        };
+        stage.unwrap_or_else(Stage::Done)
+    }
+
+    /// Returns the request that this stage waits for, if any.
+    fn operation(&self) -> Option<Operation> {
+        match self {
+            Stage::Read(_, operation) | Stage::Write { operation, .. } => Some(operation.clone()),
+            Stage::ReadBeforeWrite(..) => Some(Operation::Get { one: false }),
+            Stage::Scan(..) | Stage::Done(_) => None,
+        }
+    }
+
+    /// Returns the stage that follows the result of [`Self::operation`].
+    fn next(
+        &self,
+        database: &Database<'_>,
+        command: &KeyCommand<'_>,
+        result: Result<Reply, RequestError>,
+    ) -> Stage {
+        match (self, result) {
+            (Stage::Read(read, _), Ok(current)) => {
+                database.recorder().count_lookups(KeyLookups::single(current.value.is_some()));
+                match finish_read(database, command, *read, &current) {
+                    Ok(Stage::Done(reply)) => {
+                        Stage::Done(database.client.replies.admit(reply, true))
+                    }
+                    stage => stage.unwrap_or_else(Stage::Done),
+                }
+            }
+            (Stage::ReadBeforeWrite(write, operation), Ok(current)) => {
+                if *write == KeyWrite::Persist && current.receipt.expires_at.is_none() {
+                    return Stage::Done(RespValue::Integer(0));
+                }
+                let deletes_value =
+                    matches!(operation, Operation::Delete) && current.value.is_some();
+                Stage::Write { write: *write, operation: operation.clone(), deletes_value }
+            }
+            (Stage::Read(..) | Stage::ReadBeforeWrite(..), Err(error)) => {
+                Stage::Done(read_error_reply(error))
+            }
+            (Stage::Write { write, deletes_value, .. }, result) => Stage::Done(match result {
+                Ok(reply) => write_reply(*write, &reply, *deletes_value),
+                Err(error) => write_error_reply(*write, error),
+            }),
+            (Stage::Scan(..) | Stage::Done(_), _) => {
+                unreachable!("invariant: nothing was requested")
+            }
+        }
+    }
+
+    /// Returns the reply of a command that needs no further request.
+    async fn into_reply(self, database: &Database<'_>, command: &KeyCommand<'_>) -> RespValue {
+        match self {
+            Stage::Done(reply) => reply,
+            Stage::Scan(entries, target) => {
+                let page = Box::pin(scan_entries(entries, &command.rest[1..], target)).await;
+                page.map_or_else(|error| error, |page| database.client.replies.admit(page, true))
+            }
+            Stage::Read(..) | Stage::ReadBeforeWrite(..) | Stage::Write { .. } => {
+                unreachable!("invariant: all requests have finished")
+            }
+        }
+    }
+}
+
+fn start_read(
     database: &Database<'_>,
     command: &KeyCommand<'_>,
     read: KeyRead,
-) -> RespResult {
+) -> RespResult<Stage> {
     check_merge_strategy(database, command)?;
     if read == KeyRead::StringElement {
         database.client.replies.check_read_size()?;
     }
-    // Siblings share their existence, type and expiry.
-    let one = !matches!(read, KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_));
-    let get = Operation::Get { one };
-    let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
-    database.recorder().count_lookups(KeyLookups::single(current.value.is_some()));
-    let reply = read_reply(database, command, read, current).await?;
-    Ok(database.client.replies.admit(reply, true))
+    let operation = match read {
+        // Siblings share their existence, type and expiry.
+        KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_) => Operation::Get { one: false },
+        KeyRead::Hash(
+            HashRead::Value | HashRead::SelectedValues | HashRead::Exists | HashRead::ValueLength,
+        ) => select_fields(database, command.rest),
+        _ => Operation::Get { one: true },
+    };
+    Ok(Stage::Read(read, operation))
 }
 
-async fn execute_write(
+/// Returns the request for some fields of a record. It reads all of them if the names exceed the
+/// limits of a request.
+fn select_fields(database: &Database<'_>, names: &[Argument]) -> Operation {
+    // No record has a field with an empty name.
+    let names = names.iter().filter(|name| !name.is_empty()).map(to_value).map(to_stored_name);
+    let names: BTreeSet<Bytes> = names.collect();
+    let limits = database.client.node.limits();
+    let fits = names.len() <= limits.max_batch_keys
+        && names.iter().map(Bytes::len).sum::<usize>() <= limits.max_value_bytes;
+    if fits { Operation::GetFields(names) } else { Operation::Get { one: true } }
+}
+
+fn start_write(
     database: &Database<'_>,
     command: &KeyCommand<'_>,
     write: KeyWrite,
-) -> RespResult {
-    let request = build_write(database, command, write)
+) -> RespResult<Stage> {
+    let operation = build_write(database, command, write)
         .inspect_err(|error| database.recorder().reject_command(command.arguments, error))?;
     check_merge_strategy(database, command)?;
-    // Read first if the reply needs something that the write does not report: whether the key had a
-    // TTL, or whether a deleted key existed. Only record keyspaces report the latter.
     let counts_delete =
-        matches!((write, &request), (KeyWrite::Delete | KeyWrite::Expire(_), Operation::Delete));
-    let mut deletes_value = false;
+        matches!((write, &operation), (KeyWrite::Delete | KeyWrite::Expire(_), Operation::Delete));
     if write == KeyWrite::Persist || (counts_delete && !is_record_keyspace(database)) {
-        let get = Operation::Get { one: false };
-        let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
-        if write == KeyWrite::Persist && current.receipt.expires_at.is_none() {
-            return Ok(RespValue::Integer(0));
-        }
-        deletes_value = counts_delete && current.value.is_some();
+        return Ok(Stage::ReadBeforeWrite(write, operation));
     }
-    let result = database.request(to_key(command.key), request).await;
-    let reply = result.map_err(|error| write_error_reply(write, error))?;
+    Ok(Stage::Write { write, operation, deletes_value: false })
+}
+
+fn write_reply(write: KeyWrite, reply: &Reply, deletes_value: bool) -> RespValue {
     let results = reply.field_results.iter();
-    Ok(match write {
+    match write {
         KeyWrite::Set | KeyWrite::SetWithTtl(_) | KeyWrite::SetPair => OK,
         KeyWrite::SetFieldsUncounted => OK,
         KeyWrite::Delete | KeyWrite::Expire(_) | KeyWrite::Persist => {
@@ -291,7 +427,7 @@ async fn execute_write(
         }
         KeyWrite::SetFields => RespValue::count(results.filter(|result| !result.existed).count()),
         KeyWrite::RemoveFields => RespValue::count(results.filter(|result| result.existed).count()),
-    })
+    }
 }
 
 fn write_error_reply(write: KeyWrite, error: RequestError) -> RespValue {
@@ -388,16 +524,16 @@ fn now_ms(database: &Database<'_>) -> u64 {
     database.client.node.local.clock.expiry_check_ms()
 }
 
-/// Returns the reply of a read-only command, given the current state of its key.
-async fn read_reply(
+/// Returns the last stage of a read-only command, given the current state of its key.
+fn finish_read(
     database: &Database<'_>,
     &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
     read: KeyRead,
-    current: Reply,
-) -> RespResult {
+    current: &Reply,
+) -> RespResult<Stage> {
     let exists = current.value.is_some();
-    let string = || value_of_kind(&current, ValueKind::String).map(|value| value.cloned());
-    Ok(match read {
+    let string = || value_of_kind(current, ValueKind::String).map(|value| value.cloned());
+    Ok(Stage::Done(match read {
         KeyRead::Exists => RespValue::Integer(exists.into()),
         KeyRead::Type if !exists => RespValue::simple("none"),
         KeyRead::Type => RespValue::simple(inline_type_name(current.kind)),
@@ -413,29 +549,29 @@ async fn read_reply(
             RespValue::Bulk(substring(&string()?.unwrap_or_default(), first, last))
         }
         KeyRead::Members => {
-            RespValue::Set(set_members(&current)?.into_iter().map(RespValue::Bulk).collect())
+            RespValue::Set(set_members(current)?.into_iter().map(RespValue::Bulk).collect())
         }
-        KeyRead::MemberCount => RespValue::count(set_members(&current)?.len()),
-        KeyRead::IsMember => RespValue::count(set_members(&current)?.contains(&*rest[0])),
+        KeyRead::MemberCount => RespValue::count(set_members(current)?.len()),
+        KeyRead::IsMember => RespValue::count(set_members(current)?.contains(&*rest[0])),
         KeyRead::AreMembers => {
-            let members = set_members(&current)?;
+            let members = set_members(current)?;
             let replies = rest.iter().map(|member| RespValue::count(members.contains(&**member)));
             RespValue::Array(replies.collect())
         }
         KeyRead::ScanMembers => {
             parse_cursor(&rest[0])?;
-            let entries = set_members(&current)?.into_iter().map(|member| (member, None)).collect();
-            Box::pin(scan_entries(entries, &rest[1..], ScanTarget::Members)).await?
+            let entries = set_members(current)?.into_iter().map(|member| (member, None)).collect();
+            return Ok(Stage::Scan(entries, ScanTarget::Members));
         }
-        KeyRead::Hash(read) => Box::pin(hash_reply(read, rest, &current)).await?,
-    })
+        KeyRead::Hash(read) => return finish_hash_read(read, rest, current),
+    }))
 }
 
-/// Returns the reply of a command that reads a hash. `rest` are the arguments after the key.
-async fn hash_reply(read: HashRead, rest: &[Argument], current: &Reply) -> RespResult {
+/// Like [`finish_read`], for a hash. `rest` are the arguments after the key.
+fn finish_hash_read(read: HashRead, rest: &[Argument], current: &Reply) -> RespResult<Stage> {
     let fields = hash_fields(current)?;
     let value_of = |name: &Argument| fields.get(&**name).map(FieldValue::to_bytes);
-    Ok(match read {
+    Ok(Stage::Done(match read {
         HashRead::Value => RespValue::bulk_or_null(value_of(&rest[0])),
         HashRead::SelectedValues => {
             // Convert each field once, so that repeating a name does not multiply the memory.
@@ -462,9 +598,9 @@ async fn hash_reply(read: HashRead, rest: &[Argument], current: &Reply) -> RespR
             parse_cursor(&rest[0])?;
             let entries: Vec<_> =
                 fields.iter().map(|(name, value)| (name.clone(), Some(value.to_bytes()))).collect();
-            scan_entries(entries, &rest[1..], ScanTarget::Hash).await?
+            return Ok(Stage::Scan(entries, ScanTarget::Hash));
         }
-    })
+    }))
 }
 
 /// Returns the value that was read, or `None` if the key is missing. Fails if it has another kind.
@@ -491,4 +627,15 @@ fn hash_fields(current: &Reply) -> Result<Fields, CommandError> {
     let fields = decode_fields(encoded.clone());
     let fields = fields.ok_or_else(|| CommandError::invalid("the record is malformed"))?;
     Ok(fields.into_iter().map(|(name, value)| (from_stored_name(name), value)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_values_are_in_successive_waves() {
+        let waves = divide_into_waves("abacba".chars());
+        assert_eq!(waves, [vec![0, 1, 3], vec![2, 4], vec![5]]);
+    }
 }

@@ -9,11 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::RequestError;
-use coterie_core::listing::MAX_LIST_ROWS;
+use coterie_core::listing::{MAX_KEY_PAGE_ROWS, MAX_LIST_ROWS};
 use coterie_core::ring::partition_ids;
+use coterie_core::shard::range_delete::BatchSize;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
-use coterie_node::service::range_delete::DeleteRangeRequest;
+use coterie_node::service::range_delete::{DeleteRangeRequest, ShardBatch};
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::options::check_flush_mode;
@@ -52,8 +53,8 @@ impl<'a> KeyPages<'a> {
         let prefix = Bytes::copy_from_slice(pattern.prefix);
         let start = start.map(Key::to_bytes).unwrap_or_default();
         let bounds = KeyBounds { start, ..KeyBounds::with_prefix(prefix) };
-        let limit = Some(page_keys.min(MAX_LIST_ROWS));
-        let request = ListRequest { bounds, limit, keys_only: true, ..ListRequest::default() };
+        let limit = Some(page_keys.min(MAX_KEY_PAGE_ROWS));
+        let request = ListRequest { bounds, limit, ..ListRequest::default() };
         KeyPages::new(database, request)
     }
 
@@ -67,7 +68,7 @@ impl<'a> KeyPages<'a> {
                  connection to iterate over a large keyspace",
             ));
         }
-        let list = || node.listing.list_keys(request.clone(), self.database.options.clone());
+        let list = || node.listing.list_many_keys(request.clone(), self.database.options.clone());
         let listed = self.database.client.unless_abandoned(list).await;
         let page = listed.map_err(read_error_reply)?;
         if page.cursor.is_some() {
@@ -85,13 +86,16 @@ pub(crate) async fn scan(
 ) -> RespResult {
     let cursor = parse_cursor(&arguments[1])?;
     let options = ScanOptions::parse(&arguments[2..], ScanTarget::Keys)?;
-    let count = options.count.min(MAX_LIST_ROWS as usize) as u32;
+    let count = options.count.min(MAX_KEY_PAGE_ROWS as usize) as u32;
     let pattern = options.pattern.as_deref().map_or(Ok(KeyPattern::ALL), KeyPattern::parse)?;
     let wanted_type = options.type_name.as_deref();
     let Some(database) = database else { return Ok(scan_reply(0, Vec::new())) };
-    let after = match cursors.get(cursor) {
-        None if cursor > 0 => find_cursor_key(database, &pattern, cursor).await?,
-        cached => cached,
+    let after = match cursor {
+        0 => None,
+        _ => match cursors.find(database.client.node, cursor).await {
+            None => find_cursor_key(database, &pattern, cursor).await?,
+            cached => cached,
+        },
     };
     // The listing starts at the last key of the previous page, which is skipped.
     let page_keys = count + u32::from(after.is_some());
@@ -111,14 +115,14 @@ pub(crate) async fn scan(
     Ok(scan_reply(0, Vec::new()))
 }
 
-/// Searches for the key of a cursor that is not cached. If that key has been deleted, the result is
-/// `None` and the scan starts again, which is allowed because `SCAN` may return a key repeatedly.
+/// Searches for the key of a cursor that no node has cached. If that key has been deleted, the result
+/// is `None` and the scan starts again, which is allowed because `SCAN` may return a key repeatedly.
 async fn find_cursor_key(
     database: &Database<'_>,
     pattern: &KeyPattern<'_>,
     cursor: u64,
 ) -> RespResult<Option<Key>> {
-    let mut pages = KeyPages::matching(database, pattern, None, MAX_LIST_ROWS);
+    let mut pages = KeyPages::matching(database, pattern, None, MAX_KEY_PAGE_ROWS);
     while let Some(page) = pages.next().await? {
         if let Some(row) = page.rows.into_iter().find(|row| cursor_after(&row.key) == cursor) {
             return Ok(Some(row.key));
@@ -140,7 +144,7 @@ pub(crate) async fn keys(database: Option<&Database<'_>>, pattern: &[u8]) -> Res
     let pattern = KeyPattern::parse(pattern)?;
     let mut keys = Vec::new();
     if let Some(database) = database {
-        let mut pages = KeyPages::matching(database, &pattern, None, MAX_LIST_ROWS);
+        let mut pages = KeyPages::matching(database, &pattern, None, MAX_KEY_PAGE_ROWS);
         while let Some(page) = pages.next().await? {
             let found = pattern.select(&page.rows).await;
             match database.client.replies.admit(RespValue::Array(found), true) {
@@ -214,7 +218,10 @@ pub(crate) async fn flush(
     }
     let mut has_deleted = false;
     for database in &databases {
-        let Err(error) = delete_all_keys(database, &mut has_deleted).await else { continue };
+        let Err(error) = delete_all_keys(database, &mut has_deleted).await else {
+            client.node.range_deletes.record_event(database.options.keyspace_name());
+            continue;
+        };
         let reply = error_reply(error);
         // The error may state that the request had no effect, but earlier requests may have deleted
         // keys.
@@ -224,35 +231,59 @@ pub(crate) async fn flush(
     Ok(OK)
 }
 
-/// Deletes all keys: atomically if they fit into one log entry of one shard, and otherwise in
-/// batches. Sets `has_deleted` once a request may have deleted keys and has succeeded.
+/// Deletes all keys in batches. A shard's first batch is large, so most flushes of a single shard are
+/// atomic. Sets `has_deleted` once a request may have deleted keys and has succeeded.
 async fn delete_all_keys(
     database: &Database<'_>,
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
-    let deletes = &database.client.node.range_deletes;
-    let flush = [bare_command("flushdb")];
-    // Fall back to batches only if the leader has replied with an error. A call that failed without
-    // a reply may still take effect, and could then delete keys that were written after the
-    // fallback.
-    if database.layout.shard_count() == 1
-        && shard::call(database, PartitionId(0), &flush, Duration::ZERO).await?.replies == [OK]
-    {
-        deletes.record_event(database.options.keyspace_name());
-        *has_deleted = true;
-        return Ok(());
-    }
-    let mut cursor = None;
-    loop {
-        let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
-        let delete = || deletes.delete_range(request, database.options.clone());
-        let batch = database.client.unless_abandoned(delete).await?;
-        *has_deleted |= batch.deleted > 0;
-        cursor = batch.cursor;
-        if cursor.is_none() {
+    let layout = database.layout;
+    let state = database.client.node.cluster.system_state();
+    let has_large_batches = state.is_some_and(|state| state.version() >= BatchSize::LARGE_VERSION);
+    let mut start = None;
+    if layout.shard_count() != 1 {
+        // Most databases are so small that this is faster than a command for each shard.
+        start = delete_batch(database, None, None, has_deleted).await?;
+        while layout.mode == Mode::Quorum && start.is_some() {
+            start = delete_batch(database, None, start, has_deleted).await?;
+        }
+        if start.is_none() {
+            return Ok(());
+        }
+    } else if !has_large_batches {
+        // Until an upgrade is finalized, only the command for transactions is atomic. A call that
+        // fails without a reply may still take effect, so no batches may follow it.
+        let flush = [bare_command("flushdb")];
+        if shard::call(database, PartitionId(0), &flush, Duration::ZERO).await?.replies == [OK] {
+            *has_deleted = true;
             return Ok(());
         }
     }
+    for shard in partition_ids(layout.shard_count()) {
+        let batch = |size| Some(ShardBatch { keyspace: layout.id, shard, size });
+        let first = batch(if has_large_batches { BatchSize::Large } else { BatchSize::Ordinary });
+        let mut cursor = delete_batch(database, first, start.clone(), has_deleted).await?;
+        while cursor.is_some() {
+            cursor =
+                delete_batch(database, batch(BatchSize::Ordinary), cursor, has_deleted).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the batch of keys at `cursor`, and returns the next cursor.
+async fn delete_batch(
+    database: &Database<'_>,
+    shard: Option<ShardBatch>,
+    cursor: Option<String>,
+    has_deleted: &mut bool,
+) -> Result<Option<String>, RequestError> {
+    let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
+    let deletes = &database.client.node.range_deletes;
+    let delete = || deletes.delete_range_in(shard, request, database.options.clone());
+    let batch = database.client.unless_abandoned(delete).await?;
+    *has_deleted |= batch.deleted > 0;
+    Ok(batch.cursor)
 }
 
 fn authorize_all_keys(database: &Database<'_>, command: &str, writes: bool) -> RespResult<()> {

@@ -22,7 +22,7 @@ pub(crate) struct ServerState {
     pub(crate) pubsub: PubSub,
     pub(crate) scripts: Arc<ScriptCache>,
     pub(crate) clients: ClientRegistry,
-    pub(crate) cursors: CursorCache,
+    pub(crate) cursors: Arc<CursorCache>,
     /// The pool for [allowances](crate::reply_budget::ReplyBudget::allow_replies).
     pub(crate) reply_allowances: Arc<ByteBudget>,
     pub(crate) started_at: Moment,
@@ -37,7 +37,7 @@ impl ServerState {
             pubsub: PubSub::new(Arc::clone(&node)),
             scripts: ScriptCache::new(Arc::clone(&node)),
             clients: ClientRegistry::default(),
-            cursors: CursorCache::default(),
+            cursors: CursorCache::new(&node),
             reply_allowances: ByteBudget::new(node.clients.pending.max_bytes),
             started_at: node.local.env.now(),
             connections_received: AtomicU64::new(0),

@@ -32,6 +32,7 @@ use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::fields::{FieldCondition, HashUpdate};
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::load::LoadBatch;
+use crate::shard::range_delete::BatchSize;
 use crate::time::clock_skew::ConfirmedTime;
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
@@ -169,6 +170,8 @@ pub enum Operation {
         keys: Box<KeyRange>,
         /// Whether to delete nothing if the range has more than one batch of values.
         atomic: bool,
+        /// The limits of the batch.
+        size: BatchSize,
     },
     /// Stores the rows that a call of a [procedure](crate::shard::procedure) wrote at the leader.
     ///
@@ -735,7 +738,7 @@ codec_structs! {
 
 codec_enum! { Operation {
     1 => (Operation::Write(ops)) ops;
-    2 => (Operation::DeleteRange { keys, atomic }) keys, atomic;
+    2 => (Operation::DeleteRange { keys, atomic, size: BatchSize::Ordinary }) keys, atomic;
     3 => (Operation::Effects { writes, reply }) writes, reply;
     4 => (Operation::CrossShard(step)) step then check_commit_results;
     5 => (Operation::ExpireSessions { idle_since, max_bytes }) idle_since, max_bytes;
@@ -748,6 +751,7 @@ codec_enum! { Operation {
     12 => (Operation::SetAccess(setting)) setting;
     13 => (Operation::Load(batch)) batch;
     14 => (Operation::Open { floor, last_write_ms }) floor, last_write_ms;
+    15 => (Operation::DeleteRange { keys, atomic, size: BatchSize::Large }) keys, atomic;
 } }
 
 codec_enum! { Action {

@@ -6,19 +6,42 @@
 
 use bytes::Bytes;
 
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::stored::StoredValue;
-use crate::types::{Key, KeyspaceId, Revision, Row};
+use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision, Row};
 
-/// The maximum number of keys that one command deletes. Other Raft groups wait while it is applied.
+/// The maximum number of keys in an ordinary batch. Other Raft groups wait while it is applied.
 ///
-/// Both limits affect the outcome of commands, so they may only change together with the command
+/// All limits affect the outcome of commands, so they may only change together with the command
 /// format version.
 pub const MAX_BATCH_KEYS: usize = 1000;
 
-/// A batch ends once its keys and values reach this size. Every replica reads the values in order to
+/// An ordinary batch ends once its keys and values reach this size. Every replica reads the values to
 /// update its digest, and the group applies nothing else in the meantime.
 pub const MAX_BATCH_BYTES: usize = 16 << 20;
+
+/// A large batch ends once its keys reach this size, with the overhead of a row for each. It thus
+/// holds as many deletes as one call of a procedure.
+const MAX_LARGE_BATCH_KEY_BYTES: usize = 12 << 20;
+
+/// Like [`MAX_BATCH_BYTES`], for a large batch.
+const MAX_LARGE_BATCH_BYTES: usize = 1 << 30;
+
+/// How much one command may delete.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BatchSize {
+    /// So little that other requests hardly wait.
+    #[default]
+    Ordinary,
+    /// Enough to empty most Redis databases atomically.
+    Large,
+}
+
+impl BatchSize {
+    /// The first protocol version that supports [`BatchSize::Large`].
+    pub const LARGE_VERSION: ProtocolVersion = ProtocolVersion(2);
+}
 
 /// A value that a range delete removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,19 +55,38 @@ struct BatchEntry {
 /// The first stored values of a range, up to the limits of one command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeBatch {
+    size: BatchSize,
     entries: Vec<BatchEntry>,
+    key_bytes: usize,
     bytes: usize,
     has_more: bool,
 }
 
 impl RangeBatch {
+    /// Creates an empty batch.
+    pub fn new(size: BatchSize) -> RangeBatch {
+        RangeBatch { size, ..RangeBatch::default() }
+    }
+
+    fn is_full(&self) -> bool {
+        match self.size {
+            BatchSize::Ordinary => {
+                self.entries.len() == MAX_BATCH_KEYS || self.bytes >= MAX_BATCH_BYTES
+            }
+            BatchSize::Large => {
+                self.key_bytes >= MAX_LARGE_BATCH_KEY_BYTES || self.bytes >= MAX_LARGE_BATCH_BYTES
+            }
+        }
+    }
+
     /// Adds the next row of the range, unless it is a tombstone. Rows must be added in key order.
     pub fn add_row(&mut self, key: Key, stored: StoredValue) {
         let Some(value) = &stored.value else { return };
-        if self.entries.len() == MAX_BATCH_KEYS || self.bytes >= MAX_BATCH_BYTES {
+        if self.is_full() {
             self.has_more = true;
             return;
         }
+        self.key_bytes += key.as_bytes().len() + ROW_OVERHEAD_BYTES;
         self.bytes += key.as_bytes().len() + value.len();
         let replaced = ReplacedValue::new(&key, &stored);
         let metadata = StoredValue { value: Some(Bytes::new()), ..stored };
@@ -86,17 +128,10 @@ impl RangeBatch {
     }
 }
 
-impl FromIterator<(Key, StoredValue)> for RangeBatch {
-    fn from_iter<I: IntoIterator<Item = (Key, StoredValue)>>(rows: I) -> RangeBatch {
-        let mut batch = RangeBatch::default();
-        rows.into_iter().for_each(|(key, stored)| batch.add_row(key, stored));
-        batch
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::procedure::turn::MAX_CALL_WRITE_BYTES;
     use crate::shard::reply::CommandReply;
     use crate::types::Expiry;
 
@@ -110,7 +145,8 @@ mod tests {
 
     /// Deletes a range with these values. Returns the reply, and the number of tombstones.
     fn delete(values: Vec<StoredValue>, atomic: bool) -> (CommandReply, usize) {
-        let batch: RangeBatch = (0..).map(numbered_key).zip(values).collect();
+        let mut batch = RangeBatch::new(BatchSize::Ordinary);
+        (0..).map(numbered_key).zip(values).for_each(|(key, value)| batch.add_row(key, value));
         let mut tombstones = 0;
         let (deleted, reached) =
             batch.delete(KeyspaceId(1), atomic, Revision(9), 100, |_, _| tombstones += 1);
@@ -128,6 +164,19 @@ mod tests {
         assert_eq!(delete(vec![value_of_size(1); 1000], true), (reply(1000, None), 1000));
         assert_eq!(delete(vec![value_of_size(1); 1001], false), (reply(1000, Some(999)), 1000));
         assert_eq!(delete(vec![value_of_size(1 << 20); 17], false), (reply(16, Some(15)), 16));
+    }
+
+    #[test]
+    fn large_batch_holds_as_many_deletes_as_a_call() {
+        let key = |number: usize| Key::from(format!("{number:0960}"));
+        let count = MAX_CALL_WRITE_BYTES / (key(0).as_bytes().len() + ROW_OVERHEAD_BYTES);
+        let mut batch = RangeBatch::new(BatchSize::Large);
+        let value = value_of_size(2 * MAX_BATCH_BYTES / count);
+        (0..count).for_each(|number| batch.add_row(key(number), value.clone()));
+        assert!(!batch.has_more());
+        batch.add_row(key(count), value);
+        let deleted = batch.delete(KeyspaceId(1), false, Revision(9), 100, |_, _| {});
+        assert_eq!(deleted, (count as u32, Some(key(count - 1))));
     }
 
     #[test]

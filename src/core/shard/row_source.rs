@@ -1,7 +1,7 @@
 //! The trait through which a group's state machine reads stored rows.
 
 use crate::listing::KeyRange;
-use crate::shard::range_delete::RangeBatch;
+use crate::shard::range_delete::{BatchSize, RangeBatch};
 use crate::shard::stored::StoredValue;
 use crate::types::{Key, KeyspaceId};
 
@@ -24,6 +24,10 @@ pub trait RowSource {
     ///
     /// # Errors
     /// Fails if storage cannot be read.
-    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange)
-    -> Result<RangeBatch, Self::Error>;
+    fn range_batch(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &KeyRange,
+        size: BatchSize,
+    ) -> Result<RangeBatch, Self::Error>;
 }

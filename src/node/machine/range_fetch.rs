@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use coterie_core::listing::{Direction, KeyRange, ListRange};
-use coterie_core::shard::range_delete::RangeBatch;
+use coterie_core::shard::range_delete::{BatchSize, RangeBatch};
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, RowData};
 use coterie_storage::store::{Store, StoreError};
@@ -21,6 +21,7 @@ const PAGE_BYTES: u32 = 256 << 10;
 /// The range of the next command.
 pub(crate) struct RangeToFetch {
     pub(crate) keys: KeyRange,
+    pub(crate) size: BatchSize,
     /// The recently applied rows in the range, which the store may not have yet.
     pub(crate) overlay: BTreeMap<Key, RowData>,
 }
@@ -29,6 +30,7 @@ pub(crate) struct RangeToFetch {
 #[derive(Debug)]
 pub(crate) struct FetchedRange {
     pub(crate) keys: KeyRange,
+    pub(crate) size: BatchSize,
     /// The batch, or the key of a corrupt row in the range.
     pub(crate) batch: Result<RangeBatch, Key>,
 }
@@ -40,7 +42,7 @@ impl RangeToFetch {
             Err(StoreError::Corrupt { key, .. }) => Err(key),
             result => result?,
         };
-        Ok(FetchedRange { keys: self.keys, batch })
+        Ok(FetchedRange { keys: self.keys, size: self.size, batch })
     }
 
     /// Returns the batch, or the key of a row that is not in the format that Raft groups write.
@@ -49,7 +51,7 @@ impl RangeToFetch {
         store: &Store,
         group: GroupId,
     ) -> Result<Result<RangeBatch, Key>, StoreError> {
-        let mut batch = RangeBatch::default();
+        let mut batch = RangeBatch::new(self.size);
         let mut range = ListRange {
             keys: self.keys.clone(),
             max_rows: PAGE_ROWS,
@@ -57,7 +59,7 @@ impl RangeToFetch {
             ..ListRange::default()
         };
         loop {
-            let page = store.list_monotonic(group.location_of(group.keyspace), &range)?;
+            let page = store.list_shard_values(group.location_of(group.keyspace), &range)?;
             let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
             let is_in_page = |key| Direction::Forward.is_within(key, page.reached.as_ref());
             let newer = range.keys.select(&self.overlay).take_while(|(key, _)| is_in_page(*key));

@@ -16,6 +16,7 @@ use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::TransactionTable;
 use coterie_core::shard::feed::FeedRow;
 use coterie_core::shard::machine::{ApplyError, StateMachine};
+use coterie_core::shard::range_delete::BatchSize;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::sessions::{Session, SessionLimits};
 use coterie_core::shard::stored::StoredValue;
@@ -179,11 +180,11 @@ impl GroupStateMachine {
         machine.keys_read_by(&command, rows)
     }
 
-    /// Returns the range that applying an entry may read, if the entry is a range delete.
-    pub(crate) fn range_read_by(&self, entry: &Entry) -> Option<KeyRange> {
+    /// Returns the range that applying an entry may read, and how much of it, if the entry is a range delete.
+    pub(crate) fn range_read_by(&self, entry: &Entry) -> Option<(KeyRange, BatchSize)> {
         let (_, command) = self.decode_command(entry)?;
         match command.operation {
-            Operation::DeleteRange { keys, .. } => Some(*keys),
+            Operation::DeleteRange { keys, size, .. } => Some((*keys, size)),
             _ => None,
         }
     }

@@ -27,12 +27,14 @@ use coterie_core::message::{
     TopicMessage,
 };
 use coterie_core::types::{Key, KeyspaceId, NodeId};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
 use crate::broadcast::gaps::Gap;
 use crate::broadcast::{
-    Listener, Matcher, Scope, Subscriber, SubscriptionRegistry, check_topic_size,
+    Directory, Listener, Matcher, Scope, Subscriber, SubscriptionRegistry, check_topic_size,
 };
 use crate::context::audit::AuditEvent;
 use crate::context::tasks::NodeTasks;
@@ -113,6 +115,25 @@ impl BroadcastService {
     /// Passes all messages of `namespace` to `listener`, until the listener is dropped.
     pub fn add_listener(&self, namespace: Namespace, listener: Weak<dyn Listener>) {
         self.registry.add_listener(namespace, listener);
+    }
+
+    /// Answers the lookups in `namespace` from `directory`, until the directory is dropped.
+    pub fn set_directory(&self, namespace: Namespace, directory: Weak<dyn Directory>) {
+        self.registry.set_directory(namespace, directory);
+    }
+
+    /// Looks up `name` in the directories of the other members. Returns the first entry that
+    /// arrives, so a slow member delays the result only if no other member has the entry.
+    pub async fn look_up(&self, namespace: Namespace, name: Key) -> Option<Key> {
+        let attached = self.cluster.require_cluster_components().ok()?;
+        let operation = BroadcastOperation::ListTopics(name);
+        let mut replies =
+            FuturesUnordered::from_iter(self.send_to_peers(attached, namespace, &operation));
+        loop {
+            if let Some(entry) = replies.next().await?.and_then(|mut result| result.names.pop()) {
+                return Some(entry);
+            }
+        }
     }
 
     /// Returns the number of distinct topics or patterns that have subscribers on this node.
@@ -263,6 +284,19 @@ impl BroadcastService {
         namespace: Namespace,
         operation: BroadcastOperation,
     ) -> Vec<BroadcastResult> {
+        let replies = self.send_to_peers(attached, namespace, &operation);
+        let mut results = vec![self.registry.execute(namespace, &operation).await];
+        results.extend(join_all(replies).await.into_iter().flatten());
+        results
+    }
+
+    /// Sends an operation to all connected members. Each returned future waits for one result.
+    fn send_to_peers<'a>(
+        &'a self,
+        attached: &'a ClusterComponents,
+        namespace: Namespace,
+        operation: &BroadcastOperation,
+    ) -> Vec<impl Future<Output = Option<BroadcastResult>> + use<'a>> {
         let is_publish = matches!(operation, BroadcastOperation::Publish(_));
         let timeout = if is_publish { PUBLISH_TIMEOUT } else { QUERY_TIMEOUT };
         let request = |request| {
@@ -298,9 +332,7 @@ impl BroadcastService {
                 None
             });
         }
-        let mut results = vec![self.registry.execute(namespace, &operation).await];
-        results.extend(join_all(waits).await.into_iter().flatten());
-        results
+        waits
     }
 
     /// Returns whether `peer` is lagging. If so, checks in the background whether it has recovered.

@@ -1,23 +1,26 @@
 //! Deletes the keys of a range, one batch per request.
 //!
 //! A range in one shard of a strong keyspace is deleted by a single Raft command, which selects its
-//! batch atomically. For any other range, the request lists one page of keys and deletes them: key
-//! by key in a quorum keyspace, and with one command per shard in a strong one. Last-write-wins keys
-//! that share a hash tag are deleted with one write. The client then continues from the returned
-//! cursor, so the node keeps no state between requests.
+//! batch atomically. For any other range, the request lists one page of keys and deletes them, with
+//! as few writes as their placement allows. The client then continues from the returned cursor, so
+//! the node keeps no state between requests.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::kv::chunk::{CHUNK_VERSION, MAX_CHUNK_OPERATIONS};
 use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::idempotency::IdempotencyKey;
-use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
+use coterie_core::kv::{
+    BatchWrite, CausalToken, Operation, Outcome, Reply, Request, RequestError, RequestOptions,
+};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
-use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
-use coterie_core::types::{Key, share_hash_tag};
+use coterie_core::shard::range_delete::{BatchSize, MAX_BATCH_BYTES, MAX_BATCH_KEYS};
+use coterie_core::types::{Key, KeyspaceId, PartitionId, Version};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
@@ -27,7 +30,7 @@ use crate::service::requests::idempotency::{KEY_FEATURE, claim_key, to_key_error
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 
-/// The maximum number of keys or shards that one request deletes concurrently.
+/// The maximum number of writes that one request has in flight.
 const MAX_CONCURRENT_DELETES: usize = 64;
 
 /// A range delete also needs permission to read, because its count and its cursor reveal keys.
@@ -57,6 +60,17 @@ pub struct DeletedBatch {
     pub cursor: Option<String>,
 }
 
+/// Restricts a request to one shard, whose keys then need not be listed first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardBatch {
+    /// The strong keyspace that has the shard.
+    pub keyspace: KeyspaceId,
+    /// The shard.
+    pub shard: PartitionId,
+    /// The size of the batch. The caller must check [`BatchSize::LARGE_VERSION`].
+    pub size: BatchSize,
+}
+
 /// How far a delete has got.
 #[derive(Default)]
 struct DeleteProgress {
@@ -78,9 +92,9 @@ impl DeleteProgress {
         self.resume_at = self.resume_at.take().into_iter().chain(other.resume_at).min();
     }
 
-    /// Records that the key of `row` has not been deleted.
-    fn skip(&mut self, row: &ListedRow) {
-        self.merge(DeleteProgress { deleted: 0, resume_at: Some(row.key.clone()) });
+    /// Records that the keys of `write` have not been deleted.
+    fn skip(&mut self, write: &DeleteWrite) {
+        self.merge(DeleteProgress { deleted: 0, resume_at: Some(write.first_key().clone()) });
     }
 }
 
@@ -104,6 +118,19 @@ impl RangeDeleteService {
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
+        self.delete_range_in(None, request, options).await
+    }
+
+    /// Like [`Self::delete_range`], but only in `shard` if that is given.
+    ///
+    /// # Errors
+    /// Also [`RequestError::KeyspaceRestoring`] if another keyspace has replaced that of `shard`.
+    pub async fn delete_range_in(
+        &self,
+        shard: Option<ShardBatch>,
+        request: DeleteRangeRequest,
+        options: RequestOptions,
+    ) -> Result<DeletedBatch, RequestError> {
         // A dry run must not appear as a delete in the audit log.
         let (operation, access) = match request.dry_run {
             true => (OperationKind::List, DataAccess::READ),
@@ -111,7 +138,7 @@ impl RangeDeleteService {
         };
         let scope = Scope::Range { bounds: &request.bounds, access };
         let described = DataRequest { operation, options: &options, scope };
-        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request));
+        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request, shard));
         let result = self.requests.serve(&described, delete).await;
         let may_have_deleted = match &result {
             Ok(batch) => batch.deleted > 0,
@@ -135,8 +162,9 @@ impl RangeDeleteService {
         &self,
         admitted: Admitted<'_>,
         request: &DeleteRangeRequest,
+        shard: Option<ShardBatch>,
     ) -> Result<DeletedBatch, RequestError> {
-        let context = RangeContext::new(admitted, &request.bounds)?;
+        let mut context = RangeContext::new(admitted, &request.bounds)?;
         let KeyBounds { prefix, start, end } = &request.bounds;
         if prefix.is_empty() && (start.is_empty() || end.is_empty()) && !request.all {
             let problem = "the range is open-ended; set a prefix or both start and end, or set all \
@@ -144,6 +172,14 @@ impl RangeDeleteService {
             return Err(RequestError::invalid_field("all", problem));
         }
         let keyspace = context.admitted.keyspace.keyspace_id();
+        if let Some(batch) = shard {
+            if batch.keyspace != keyspace {
+                let name = context.admitted.options().keyspace_name().to_owned();
+                return Err(RequestError::KeyspaceRestoring { name });
+            }
+            context.partitions = vec![batch.shard];
+        }
+        let size = shard.map_or(BatchSize::Ordinary, |batch| batch.size);
         let keys = request.bounds.to_range();
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
@@ -166,7 +202,8 @@ impl RangeDeleteService {
                 }
                 (Some(key), _) => delete_once(&context, remaining, request.atomic, key).await?,
                 (None, ResolvedKeyspace::Strong(strong)) if is_one_shard => {
-                    self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
+                    self.delete_in_one_shard(&context, strong, remaining, request.atomic, size)
+                        .await?
                 }
                 (None, _) => self.delete_listed_keys(&context, remaining).await?,
             };
@@ -178,7 +215,8 @@ impl RangeDeleteService {
             );
             return Err(RequestError::invalid_field("atomic", problem));
         }
-        if !request.dry_run {
+        // Like any other atomic Redis command, a large batch counts as one operation.
+        if !request.dry_run && size == BatchSize::Ordinary {
             // Admission has already charged one operation.
             context.admitted.charge(deleted.saturating_sub(1), 0);
         }
@@ -192,6 +230,7 @@ impl RangeDeleteService {
         keyspace: &Keyspace,
         keys: KeyRange,
         atomic: bool,
+        size: BatchSize,
     ) -> Result<DeleteProgress, RequestError> {
         #[cfg(any(test, feature = "testing"))]
         coterie_core::plant!(RangeDeleteEndsAtListedKey, let keys =
@@ -199,7 +238,7 @@ impl RangeDeleteService {
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
-            strong.delete_range(shard, keys, atomic, None, context.admitted.deadline).await?;
+            strong.delete_range(shard, keys, atomic, size, None, context.admitted.deadline).await?;
         Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
     }
 
@@ -229,42 +268,26 @@ impl RangeDeleteService {
         keys: KeyRange,
     ) -> Result<DeleteProgress, RequestError> {
         let Page { mut rows, reached } = self.list_batch(context, &keys).await?;
-        if let ResolvedKeyspace::Quorum(keyspace) = &context.admitted.keyspace
-            && !keyspace.merge_strategy().is_crdt()
-            && rows.len() > 1
-            && rows.iter().all(|(key, _)| share_hash_tag(&rows[0].0, key))
-        {
-            let admitted = &context.admitted;
-            let deleted = rows.len() as u64;
-            let listed = rows.into_iter().map(|(key, row)| (key, row.version)).collect();
-            let timeout = admitted.deadline.since(admitted.now());
-            let coordinator = &admitted.attached.quorum.coordinator;
-            coordinator.delete_listed_keys(*keyspace, listed, admitted.options(), timeout).await?;
-            return Ok(DeleteProgress::through(reached.as_ref(), deleted));
-        }
         let listed = match &reached {
             Some(reached) => keys.through(reached, Direction::Forward),
             None => keys,
         };
-        // One command deletes all listed keys of a shard, so keep only each shard's first key.
-        if let ResolvedKeyspace::Strong(keyspace) = &context.admitted.keyspace {
-            let mut shards = BTreeSet::new();
-            rows.retain(|(key, _)| shards.insert(keyspace.group_for_key(key)));
-        }
-        let mut progress = DeleteProgress::through(reached.as_ref(), 0);
+        let deleted = delete_in_chunks(context, &mut rows).await?;
+        let mut progress = DeleteProgress::through(reached.as_ref(), deleted);
         let mut failure = None;
-        for (index, chunk) in rows.chunks(MAX_CONCURRENT_DELETES).enumerate() {
+        let writes = group_into_writes(&context.admitted, rows);
+        for (index, chunk) in writes.chunks(MAX_CONCURRENT_DELETES).enumerate() {
             if failure.is_some() || (index > 0 && context.is_late()) {
-                progress.skip(&chunk[0].1);
+                progress.skip(&chunk[0]);
                 break;
             }
-            let deletes = chunk.iter().map(|(_, row)| self.delete_from(context, row, &listed));
-            for ((_, row), result) in chunk.iter().zip(join_all(deletes).await) {
+            let deletes = chunk.iter().map(|write| write.execute(&context.admitted, &listed));
+            for (write, result) in chunk.iter().zip(join_all(deletes).await) {
                 match result {
                     Ok(done) => progress.merge(done),
                     Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
                     Err(error) => {
-                        progress.skip(row);
+                        progress.skip(write);
                         failure = Some(error);
                     }
                 }
@@ -275,40 +298,138 @@ impl RangeDeleteService {
             _ => Ok(progress),
         }
     }
+}
 
-    /// Deletes the key of `row`. In a strong keyspace, also deletes the other keys of its shard that
-    /// are in the range `listed`.
-    async fn delete_from(
-        &self,
-        context: &RangeContext<'_>,
-        row: &ListedRow,
-        listed: &KeyRange,
-    ) -> Result<DeleteProgress, RequestError> {
-        let Admitted { attached, deadline, .. } = context.admitted;
-        match &context.admitted.keyspace {
-            ResolvedKeyspace::Quorum(keyspace) => {
-                // Order the tombstone after the listed version. In a CRDT keyspace, a delete without
-                // a context reads the key itself.
-                let is_crdt = keyspace.merge_strategy().is_crdt();
-                let options = RequestOptions {
-                    causal_token: (!is_crdt).then_some(CausalToken::Version(row.version)),
-                    ..context.admitted.options().clone()
-                };
-                let request =
-                    Request { key: row.key.clone(), operation: Operation::Delete, options };
-                let timeout = deadline.since(context.admitted.now());
-                attached.quorum.coordinator.serve_request(*keyspace, &request, timeout).await?;
-                Ok(DeleteProgress { deleted: 1, resume_at: None })
-            }
-            ResolvedKeyspace::Strong(keyspace) => {
-                let shard =
-                    context.admitted.keyspace.partitioning(attached).partition_for_key(&row.key);
-                let strong = context.admitted.strong_coordinator(keyspace);
-                let (deleted, reached) =
-                    strong.delete_range(shard, listed.clone(), false, None, deadline).await?;
-                Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
+/// Returns the keyspace if it is last-write-wins, and its replicas accept any keys in one write.
+fn keyspace_with_shared_writes(admitted: &Admitted<'_>) -> Option<KeyspaceId> {
+    let ResolvedKeyspace::Quorum(keyspace) = admitted.keyspace else { return None };
+    let is_shared = !keyspace.merge_strategy().is_crdt()
+        && admitted.attached.topology.load().state.version() >= CHUNK_VERSION;
+    is_shared.then_some(keyspace)
+}
+
+/// Deletes the keys that [chunks](coterie_core::kv::chunk) can serve, removes them from `rows`, and
+/// returns their number. A page has only a few keys of each partition, but many with equal owners.
+///
+/// # Errors
+/// Fails only if the outcome of a delete is unknown.
+async fn delete_in_chunks(
+    context: &RangeContext<'_>,
+    rows: &mut Vec<(Key, ListedRow)>,
+) -> Result<u64, RequestError> {
+    let admitted = &context.admitted;
+    let keyspace = keyspace_with_shared_writes(admitted).filter(|_| context.partitions.len() > 1);
+    let Some(keyspace) = keyspace else { return Ok(0) };
+    let mut by_owners: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+    if let Some(placement) = admitted.attached.topology.load().placement(keyspace) {
+        for (position, (key, _)) in rows.iter().enumerate() {
+            if let Some(owners) = placement.settled_owners(key) {
+                by_owners.entry(owners).or_default().push(position);
             }
         }
+    }
+    let timeout = Some(admitted.deadline.since(admitted.now()));
+    let options = RequestOptions { timeout, causal_token: None, ..admitted.options().clone() };
+    let results = Mutex::new(vec![None; rows.len()]);
+    let mut deletes = Vec::new();
+    for positions in by_owners.values().flat_map(|all| all.chunks(MAX_CHUNK_OPERATIONS)) {
+        let writes = Vec::from_iter(positions.iter().map(|position| BatchWrite {
+            key: rows[*position].0.clone(),
+            operation: Operation::Delete,
+            causal_token: Some(CausalToken::Version(rows[*position].1.version)),
+        }));
+        let options = &options;
+        let results = &results;
+        deletes.push(async move {
+            let deliver = |index: usize, result: Result<Reply, RequestError>| {
+                results.lock()[positions[index]] = Some(result.map(drop));
+            };
+            let coordinator = &admitted.attached.quorum.coordinator;
+            coordinator.write_chunk(keyspace, &writes, options, &deliver).await
+        });
+    }
+    let outcomes = join_all(deletes).await;
+    let results = results.into_inner();
+    let mut errors =
+        outcomes.iter().chain(results.iter().flatten()).flat_map(|it| it.as_ref().err());
+    if let Some(error) = errors.find(|error| error.outcome() == Outcome::Unknown) {
+        return Err(error.clone());
+    }
+    let mut served = results.iter();
+    rows.retain(|_| !matches!(served.next(), Some(Some(Ok(())))));
+    Ok((results.len() - rows.len()) as u64)
+}
+
+/// Listed keys that one write deletes.
+struct DeleteWrite {
+    /// The partition or shard of the keys.
+    partition: PartitionId,
+    /// The keys in ascending order, with their listed versions. There is at least one.
+    keys: Vec<(Key, Version)>,
+}
+
+/// Divides a page into writes, in the order of their first keys. A write covers a partition or
+/// shard. It has a single key in a CRDT keyspace, where it must read what it deletes, and while
+/// replicas may not accept several.
+fn group_into_writes(admitted: &Admitted<'_>, rows: Vec<(Key, ListedRow)>) -> Vec<DeleteWrite> {
+    let is_single = matches!(admitted.keyspace, ResolvedKeyspace::Quorum(_))
+        && keyspace_with_shared_writes(admitted).is_none();
+    let partitioning = admitted.keyspace.partitioning(admitted.attached);
+    let mut writes = Vec::new();
+    let mut positions = BTreeMap::new();
+    for (key, row) in rows {
+        let partition = partitioning.partition_for_key(&key);
+        let next = writes.len();
+        let position = if is_single { next } else { *positions.entry(partition).or_insert(next) };
+        if position == next {
+            writes.push(DeleteWrite { partition, keys: Vec::new() });
+        }
+        writes[position].keys.push((key, row.version));
+    }
+    writes
+}
+
+impl DeleteWrite {
+    fn first_key(&self) -> &Key {
+        &self.keys[0].0
+    }
+
+    /// Deletes the keys. A shard deletes all that it has in the range `listed`.
+    async fn execute(
+        &self,
+        admitted: &Admitted<'_>,
+        listed: &KeyRange,
+    ) -> Result<DeleteProgress, RequestError> {
+        let Admitted { attached, deadline, .. } = *admitted;
+        let keyspace = match &admitted.keyspace {
+            ResolvedKeyspace::Quorum(keyspace) => *keyspace,
+            ResolvedKeyspace::Strong(keyspace) => {
+                let strong = admitted.strong_coordinator(keyspace);
+                let (deleted, reached) = strong
+                    .delete_range(
+                        self.partition,
+                        listed.clone(),
+                        false,
+                        BatchSize::Ordinary,
+                        None,
+                        deadline,
+                    )
+                    .await?;
+                return Ok(DeleteProgress::through(reached.as_ref(), deleted.into()));
+            }
+        };
+        let coordinator = &attached.quorum.coordinator;
+        let timeout = deadline.since(admitted.now());
+        if keyspace.merge_strategy().is_crdt() {
+            let options = RequestOptions { causal_token: None, ..admitted.options().clone() };
+            let key = self.first_key().clone();
+            let request = Request { key, operation: Operation::Delete, options };
+            coordinator.serve_request(keyspace, &request, timeout).await?;
+        } else {
+            let keys = self.keys.clone();
+            coordinator.delete_listed_keys(keyspace, keys, admitted.options(), timeout).await?;
+        }
+        Ok(DeleteProgress { deleted: self.keys.len() as u64, resume_at: None })
     }
 }
 
@@ -336,6 +457,7 @@ async fn delete_once(
                 *shard,
                 keys.clone(),
                 atomic,
+                BatchSize::Ordinary,
                 session,
                 admitted.deadline,
             ));

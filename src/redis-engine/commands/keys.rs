@@ -62,8 +62,7 @@ const PAGE_KEYS: usize = 64;
 /// The time limit for `FLUSHDB`, after which the command fails without effect.
 ///
 /// The command can be slow, because it reads every value that it deletes. The limit ensures that
-/// the client's node receives the error before its call times out. That node then deletes the keys
-/// in batches.
+/// the client's node receives the error before its call times out.
 const MAX_FLUSH_TIME_MS: u64 = 5000;
 
 /// The number of elements that `MEMORY USAGE` reads by default.

@@ -61,7 +61,9 @@ fn databases_map_to_keyspaces_of_every_kind() {
     check_commands_across_shards(&cluster.nodes[1]);
     for database in ["0", "1", "2"] {
         check_commands_on_all_keys(&cluster, database);
+        check_cursor_of_a_deleted_key(&cluster, database);
     }
+    check_flush_is_atomic(&cluster);
     assert_eq!(connect(&cluster.nodes[0], "5").pipeline("FLUSHDB"), "OK");
     wait_until("each FLUSHDB is an event", WAIT_TIMEOUT, || {
         let events = cluster.nodes[0].get("/v1/admin/events").text();
@@ -153,6 +155,38 @@ fn check_commands_on_all_keys(cluster: &Cluster, database: &str) {
     }
     assert_eq!(found, Vec::from_iter(BTreeSet::from_iter(numbers)));
     assert_eq!(clients[1].pipeline("FLUSHDB; DBSIZE; RANDOMKEY"), "OK; 0; nil");
+}
+
+/// No listing can find the key of such a cursor, so the other nodes must get it from its issuer.
+fn check_cursor_of_a_deleted_key(cluster: &Cluster, database: &str) {
+    let mut clients: Vec<_> = cluster.nodes.iter().map(|node| connect(node, database)).collect();
+    assert_eq!(clients[0].pipeline("MSET a 1 b 1 c 1 d 1"), "OK");
+    let reply = clients[0].call("SCAN 0 COUNT 2");
+    let RespReply::Aggregate(_, page) = reply else { panic!("{reply:?}") };
+    assert_eq!(page[1].summary(), "[a b]");
+    assert_eq!(clients[0].pipeline("DEL b"), "1");
+    for client in &mut clients {
+        assert_eq!(client.pipeline(&format!("SCAN {}", page[0].summary())), "[0 [c d]]");
+    }
+    assert_eq!(clients[0].pipeline("FLUSHDB"), "OK");
+}
+
+/// Flushes several ordinary batches of keys, while another client counts them.
+fn check_flush_is_atomic(cluster: &Cluster) {
+    const KEYS: usize = 5000;
+    let mut writer = connect(&cluster.nodes[0], "0");
+    let mut reader = connect(&cluster.nodes[1], "0");
+    let pairs: Vec<String> = (0..KEYS).map(|number| format!("{number} v")).collect();
+    let fill = format!("MSET {}; RPUSH list a b; DEL 0", pairs.join(" "));
+    assert_eq!(writer.pipeline(&fill), "OK; 2; 1");
+    thread::scope(|scope| {
+        let flush = scope.spawn(|| assert_eq!(writer.pipeline("FLUSHDB"), "OK"));
+        while !flush.is_finished() {
+            let count = reader.pipeline("DBSIZE");
+            assert!(count == "0" || count == KEYS.to_string(), "{count}");
+        }
+    });
+    assert_eq!(reader.pipeline("DBSIZE; RPUSH list c; LRANGE list 0 -1"), "0; 1; [c]");
 }
 
 #[test]

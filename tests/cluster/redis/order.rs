@@ -91,6 +91,33 @@ fn commands_on_one_tag_take_effect_in_order() {
 }
 
 #[test]
+fn each_command_of_a_quorum_pipeline_sees_the_earlier_ones() {
+    let cluster = start_node(&[]);
+    let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
+    let steps = [
+        ("SET # old EX 1000", "OK"),
+        ("PERSIST #", "1"),
+        ("PERSIST #", "0"),
+        ("SET # bad EX x", "ERR"),
+        ("GET #", "old"),
+        ("DEL #", "1"),
+        ("DEL #", "0"),
+        ("SET # #", "OK"),
+        ("GET #", "#"),
+    ];
+    let mut commands = Vec::new();
+    let mut replies = Vec::new();
+    for (command, reply) in steps {
+        for key in (0..20).map(|number| format!("key{number}")) {
+            commands.push(command.replace('#', &key));
+            replies.push(reply.replace('#', &key));
+        }
+    }
+    assert_eq!(connection.pipeline(&commands.join("; ")), replies.join("; "));
+    assert_eq!(connection.pipeline("MSET a 1 b 2 a 3; MGET a b a; DEL a a b"), "OK; [3 2 3]; 2");
+}
+
+#[test]
 fn long_pipeline_of_reads_in_one_shard_returns_each_value() {
     let cluster = start_node(&[]);
     let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);

@@ -189,9 +189,11 @@ impl WriteSet {
         key: Key,
         value: Option<Value>,
     ) -> Option<Option<Value>> {
-        let replaced = self.remove(table, &key);
-        self.cost_bytes += write_cost_bytes(&key, value.as_ref());
-        self.table_mut(table).insert(key, value);
+        let key_cost_bytes = write_cost_bytes(&key, None);
+        let value_bytes = |value: &Option<Value>| value.as_ref().map_or(0, |it| it.bytes.len());
+        self.cost_bytes += key_cost_bytes + value_bytes(&value);
+        let replaced = self.table_mut(table).insert(key, value);
+        self.cost_bytes -= replaced.as_ref().map_or(0, |it| key_cost_bytes + value_bytes(it));
         replaced
     }
 
@@ -256,6 +258,9 @@ impl ShardRows for PendingRows<'_> {
         direction: Direction,
         limit: usize,
     ) -> Result<Vec<(Key, Value)>, ReadFailed> {
+        if keys.select(self.writes.table(table)).next().is_none() {
+            return self.base.scan(table, keys, direction, limit);
+        }
         let mut found = Vec::new();
         let mut unread = keys.clone();
         // Pending deletes can hide any number of the stored rows, so the pages grow geometrically.

@@ -86,9 +86,10 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => any::<[u64; 2]>().prop_map(|[timestamp, max_bytes]| {
             Operation::ExpireSessions { idle_since: Timestamp(timestamp), max_bytes }
         }),
-        1 => any::<(String, Option<String>, bool)>().prop_map(|(start, end, atomic)| {
+        1 => any::<(String, Option<String>, bool, bool)>().prop_map(|(start, end, atomic, is_large)| {
             let keys = Box::new(KeyRange { start: Key::from(start), end: end.map(Key::from) });
-            Operation::DeleteRange { keys, atomic }
+            let size = if is_large { BatchSize::Large } else { BatchSize::Ordinary };
+            Operation::DeleteRange { keys, atomic, size }
         }),
         3 => (any_writes(), proptest::option::of(any_bytes()))
             .prop_map(|(writes, reply)| Operation::Effects { writes, reply }),

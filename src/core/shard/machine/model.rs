@@ -13,7 +13,7 @@ use crate::listing::KeyRange;
 use crate::shard::apply_batch::ApplyBatch;
 use crate::shard::command::{SESSION_WINDOW, SessionTag, SetUpdate};
 use crate::shard::integer::Comparison;
-use crate::shard::range_delete::RangeBatch;
+use crate::shard::range_delete::{BatchSize, RangeBatch};
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
 use crate::shard::sessions::SESSION_OVERHEAD_BYTES;
@@ -39,9 +39,16 @@ impl RowSource for RowTable {
         Ok(record.map(|record| StoredValue::from_record(record).unwrap()))
     }
 
-    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange) -> Result<RangeBatch, Infallible> {
+    fn range_batch(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &KeyRange,
+        size: BatchSize,
+    ) -> Result<RangeBatch, Infallible> {
         let rows = self.rows().filter(|row| row.keyspace == keyspace && keys.contains(&row.key));
-        Ok(rows.map(|row| (row.key, StoredValue::from_record(&row.record).unwrap())).collect())
+        let mut batch = RangeBatch::new(size);
+        rows.for_each(|row| batch.add_row(row.key, StoredValue::from_record(&row.record).unwrap()));
+        Ok(batch)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::listing::KeyRange;
 use crate::raft::membership::Membership;
 use crate::shard::command::{SessionTag, SetUpdate};
 use crate::shard::integer::{Comparison, IntegerBounds};
-use crate::shard::range_delete::RangeBatch;
+use crate::shard::range_delete::{BatchSize, RangeBatch};
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
 use crate::shard::verification::RowCondition;
@@ -429,7 +429,12 @@ impl RowSource for FailingRowSource<'_> {
         Ok(stored)
     }
 
-    fn range_batch(&self, _: KeyspaceId, _: &KeyRange) -> Result<RangeBatch, &'static str> {
+    fn range_batch(
+        &self,
+        _: KeyspaceId,
+        _: &KeyRange,
+        _: BatchSize,
+    ) -> Result<RangeBatch, &'static str> {
         Err("unreadable")
     }
 }

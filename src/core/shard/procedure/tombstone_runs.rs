@@ -15,7 +15,7 @@ const MIN_RUN_ROWS: usize = 8;
 const MAX_RUNS: usize = 1024;
 
 /// The maximum number of rows that a scan reads at a time.
-const MAX_PAGE_ROWS: usize = 256;
+const MAX_PAGE_ROWS: usize = 1024;
 
 /// Disjoint ranges of one table that are known to contain no values.
 #[derive(Clone, Debug, Default)]
@@ -43,8 +43,11 @@ impl TombstoneRuns {
         let mut values = Vec::new();
         let mut bytes = 0;
         let mut unread = keys.clone();
-        // The part of the range after the last value, and the number of tombstones seen in it.
-        let mut gap = keys.clone();
+        // Returns the part of the range after the last value. `tombstones` counts those seen in it.
+        let gap = |values: &[(Key, T)]| match values.last() {
+            Some((key, _)) => keys.after(key, direction),
+            None => keys.clone(),
+        };
         let mut tombstones = 0;
         let mut last_tombstone = None;
         while values.len() < limit {
@@ -63,10 +66,9 @@ impl TombstoneRuns {
                     continue;
                 };
                 if let Some(last) = last_tombstone.take() {
-                    self.insert(gap.through(&last, direction), &last);
+                    self.insert(gap(&values).through(&last, direction), &last);
                 }
                 tombstones = 0;
-                gap = keys.after(&key, direction);
                 bytes += size_bytes(&value);
                 values.push((key, value));
                 if values.len() == limit || bytes >= MAX_SCAN_BYTES {
@@ -77,7 +79,7 @@ impl TombstoneRuns {
             unread = unread.after(&reached, direction);
         }
         if let Some(last) = last_tombstone {
-            self.insert(gap.through(&last, direction), &last);
+            self.insert(gap(&values).through(&last, direction), &last);
         }
         Ok(values)
     }

@@ -7,6 +7,7 @@ use crate::listing::KeyRange;
 use crate::shard::cross_shard::Participant;
 use crate::shard::load::LoadedElements;
 use crate::shard::machine::properties::scan_next_row;
+use crate::shard::range_delete::BatchSize;
 use crate::shard::verification::RowCondition;
 
 const TRANSACTION: TransactionId = TransactionId { started: Timestamp(5), nonce: 1 };
@@ -108,7 +109,10 @@ fn restricted_shard_rejects_every_write_until_it_is_reopened() {
         assert_eq!(write(&mut replica, txn_op("k", Action::SetTtl(1))), restricted(level));
         let keys = Box::new(KeyRange::default());
         assert_eq!(
-            apply(&mut replica, Operation::DeleteRange { keys, atomic: false }),
+            apply(
+                &mut replica,
+                Operation::DeleteRange { keys, atomic: false, size: BatchSize::Ordinary }
+            ),
             restricted(level)
         );
         assert_eq!(prepare(&mut replica, TRANSACTION, put_op("k", "new")), restricted(level));

@@ -12,6 +12,7 @@ use crate::listing::KeyRange;
 use crate::shard::command::{RequestFingerprint, SetUpdate};
 use crate::shard::cross_shard::TransactionId;
 use crate::shard::machine::properties::scan_next_row;
+use crate::shard::range_delete::BatchSize;
 use crate::shard::verification::RowCondition;
 use crate::types::{Expiry, PartitionId};
 
@@ -133,7 +134,7 @@ fn every_way_to_remove_a_header_marks_its_elements() {
         write(at_ms(100), Action::Read),
         write(at_ms(100), Action::Add(1)),
         write_command(20, vec![txn_op("k", Action::Delete), put_op("k", "v")]),
-        command_at(20, Operation::DeleteRange { keys, atomic: false }),
+        command_at(20, Operation::DeleteRange { keys, atomic: false, size: BatchSize::Ordinary }),
     ] {
         let mut replica = replica_with_collection();
         replica.apply_command(&command);
@@ -301,7 +302,10 @@ fn apply_step(replica: &mut InMemoryReplica, number: u8, step: Step) {
         Step::Act { key, action } => write_command(now, vec![txn_op(&key.to_string(), action)]),
         Step::DeleteAll => {
             let keys = Box::new(KeyRange::with_prefix(b""));
-            command_at(now, Operation::DeleteRange { keys, atomic: false })
+            command_at(
+                now,
+                Operation::DeleteRange { keys, atomic: false, size: BatchSize::Ordinary },
+            )
         }
         Step::Reclaim => {
             let Some(&id) = garbage(replica).first() else { return };

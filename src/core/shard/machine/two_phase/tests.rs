@@ -5,6 +5,7 @@ use crate::shard::command::{Action, Operation, SetUpdate};
 use crate::shard::cross_shard::Priority;
 use crate::shard::feed::FeedRow;
 use crate::shard::machine::model::{InMemoryReplica, KEYSPACE};
+use crate::shard::range_delete::BatchSize;
 use crate::shard::sessions::SessionLimits;
 use crate::types::{Expiry, Timestamp};
 
@@ -130,7 +131,10 @@ fn expiry_enters_the_feed_once_however_many_commands_see_it() {
             }
             apply(&mut replica, Operation::Write([op(Action::Delete)].into()));
             let keys = Box::<KeyRange>::default();
-            apply(&mut replica, Operation::DeleteRange { keys, atomic: false });
+            apply(
+                &mut replica,
+                Operation::DeleteRange { keys, atomic: false, size: BatchSize::Ordinary },
+            );
 
             let feed = replica.table.rows().filter(|row| row.keyspace == KeyspaceId::FEED);
             let changes =

@@ -19,6 +19,7 @@ use coterie_core::shard::command::{
 use coterie_core::shard::expiry::ExpiryScanEvent;
 use coterie_core::shard::machine::MAX_TXN_READ_BYTES;
 use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::range_delete::BatchSize;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
     ClientId, Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId,
@@ -280,8 +281,11 @@ fn range_delete_sees_stored_and_recently_applied_rows() {
     let put = |key| (key, Action::Put(Bytes::from_static(b"v")));
     replica.propose_transaction(&["a", "b/1", "b/2", "c"].map(put));
     replica.step_and_write_changes();
-    let delete_range =
-        || Operation::DeleteRange { keys: Box::new(KeyRange::with_prefix(b"b/")), atomic: true };
+    let delete_range = || Operation::DeleteRange {
+        keys: Box::new(KeyRange::with_prefix(b"b/")),
+        atomic: true,
+        size: BatchSize::Ordinary,
+    };
     // None of these changes reaches the store, so each command finds them only in the overlay.
     replica.propose_transaction(&[("b/1", Action::Delete), put("b/3"), put("b/4")]);
     replica.propose_operation(delete_range());
@@ -851,6 +855,7 @@ fn rewrites_of_flushed_values_are_admitted_by_their_fetched_size() {
 
 fn delete_prefix(prefix: &str) -> Operation {
     Operation::DeleteRange {
+        size: BatchSize::Ordinary,
         keys: Box::new(KeyRange::with_prefix(prefix.as_bytes())),
         atomic: false,
     }
