@@ -4,6 +4,7 @@
 pub(crate) mod admission;
 pub(crate) mod bulk;
 mod changed_rows;
+mod chunk_read;
 pub(crate) mod committer;
 pub(crate) mod dropped_hints;
 pub mod encryption;
@@ -39,7 +40,7 @@ use coterie_core::quorum::gate::{Operation, Origin, Permit, SyncPermit};
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp,
 };
-use coterie_core::version::dvv::Context;
+use coterie_core::version::dvv::{Context, MAX_FULL_ROW_BYTES, excerpt_of};
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
 use coterie_storage::hint_log::HintLog;
@@ -294,7 +295,10 @@ impl LocalNode {
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
         // The coordinator may know a higher floor than the store.
         let record = record.filter(|it| !ReapedRows::up_to(lookup.floor).contains(it));
-        let stored = match (record, lookup.want) {
+        let track = |record| {
+            self.admission.memory.track_record(record).map_err(|_| ReplicaRejection::Overloaded)
+        };
+        let stored = match (record, &lookup.want) {
             (None, _) => None,
             (Some(record), ReadMode::Version) => Some(DataOrVersion::Version(record.row_version())),
             (Some(record), ReadMode::Clock) => {
@@ -302,9 +306,12 @@ impl LocalNode {
                     Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
                 Some(DataOrVersion::Clock(record.row_version(), Box::new(clock)))
             }
-            (Some(record), ReadMode::Value) => {
-                let tracked = self.admission.memory.track_record(record);
-                Some(DataOrVersion::Data(tracked.map_err(|_| ReplicaRejection::Overloaded)?))
+            (Some(record), ReadMode::Fields(names)) if record.value_len() > MAX_FULL_ROW_BYTES => {
+                let excerpt = excerpt_of(&record, names).map_err(|_| ReplicaRejection::Corrupt)?;
+                Some(DataOrVersion::Excerpt(track(excerpt)?))
+            }
+            (Some(record), ReadMode::Value | ReadMode::Fields(_)) => {
+                Some(DataOrVersion::Data(track(record)?))
             }
         };
         Ok(ReplicaReadResult { record: stored, complete })

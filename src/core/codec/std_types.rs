@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -190,6 +191,16 @@ impl<T: Codec> Codec for Box<T> {
         let value = T::read(reader, field)?;
         reader.ascend();
         Ok(Box::new(value))
+    }
+}
+
+impl<T: Codec> Codec for Arc<T> {
+    fn write(&self, writer: &mut Writer<'_>) {
+        T::write(self, writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        Box::<T>::read(reader, field).map(Arc::from)
     }
 }
 

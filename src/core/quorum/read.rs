@@ -47,6 +47,13 @@
 //! one. If none does, the read fails with [`RequestError::ContextNotReached`] instead of returning
 //! an older record.
 //!
+//! # Selected fields
+//!
+//! A replica with a large record answers a read of [`ReadParams::fields`] with an
+//! [excerpt](crate::version::dvv::excerpt_of). Equal versions imply equal rows, so one excerpt is
+//! the result if all replicas report its version. Excerpts can neither be merged nor repair a replica.
+//! Any difference therefore ends the read with [`ReadSuccess::needs_whole_rows`].
+//!
 //! # Refilling replicas
 //!
 //! A replica is *refilling* if it has lost its data and is still copying it from other replicas
@@ -65,7 +72,9 @@ use std::time::Duration;
 
 use self::replica::{ReadReplicaState, RepairState, RequestState, ResponseState};
 use crate::kv::{Outcome, RequestError};
-use crate::message::{DataOrVersion, ReadMode, ReplicaReadResult, ReplicaRejection, VersionRank};
+use crate::message::{
+    DataOrVersion, ReadMode, ReplicaReadResult, ReplicaRejection, SelectedFields, VersionRank,
+};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
 use crate::quorum::{PrimaryReplica, timeout_error};
 use crate::types::{MergeStrategy, Moment, NodeId, ReplicaList, RowData, RowVersion, Version};
@@ -97,6 +106,8 @@ pub struct ReadParams {
     /// Whether only the newest version is needed, and no value. In a CRDT keyspace, such a read also
     /// merges the clocks. It cannot repair replicas, so `blocking_repair` must not be set.
     pub version_only: bool,
+    /// The fields of a record that the client needs, unless it needs all.
+    pub fields: Option<SelectedFields>,
     /// How long to wait for a replica before contacting another one as well. `None` disables
     /// hedging.
     pub hedge_after: Option<Duration>,
@@ -142,6 +153,9 @@ pub struct ReadSuccess {
     pub responded: ReplicaList<NodeId>,
     /// The replicas that acknowledged a repair before the response.
     pub repaired: Vec<NodeId>,
+    /// Whether a read of selected fields has no result, and must be repeated without the selection.
+    /// Otherwise its `record` may be an excerpt.
+    pub needs_whole_rows: bool,
 }
 
 /// The state machine for one quorum read.
@@ -156,6 +170,8 @@ pub struct ReadQuorum {
     /// The newest record whose value has been received. It can be older than `newest` if a replica
     /// has reported a newer version whose value has not been fetched yet.
     record: Option<RowData>,
+    /// Whether a replica has returned an excerpt. `record` may then be one too.
+    has_excerpt: bool,
     /// The merge of the clocks that replicas have returned in place of records.
     clock: Option<Box<Context>>,
     /// Whether a replica that counts toward the quorum has returned a full record.
@@ -171,7 +187,7 @@ pub struct ReadQuorum {
     decided: bool,
     /// The result of the read, held until the coordinator polls it.
     response: Option<Result<ReadSuccess, RequestError>>,
-    /// Whether the deadline has passed.
+    /// Whether the read has stopped, normally because its deadline has passed.
     expired: bool,
 }
 
@@ -275,6 +291,12 @@ impl ReadQuorum {
     pub fn poll(&mut self) -> Option<ReadEffect> {
         if let Some((to, want)) = self.replicas.iter_mut().find_map(ReadReplicaState::poll_request)
         {
+            // The local replica responds inline, so its excerpt can precede the other requests.
+            let want = match (want, &self.setup.fields) {
+                (ReadMode::Value, Some(_)) if self.has_excerpt => ReadMode::Version,
+                (ReadMode::Value, Some(names)) => ReadMode::Fields(names.clone()),
+                (want, _) => want,
+            };
             return Some(ReadEffect::SendRequest { to, want });
         }
         // Until the read's result is decided, send repairs as blocking repairs. Once it is decided,
@@ -325,6 +347,13 @@ impl ReadQuorum {
     /// Re-evaluates the read after an event.
     fn reevaluate(&mut self, now: Moment) {
         if self.expired {
+            return;
+        }
+        if self.needs_whole_rows() {
+            self.stop();
+            if !self.decided {
+                self.set_result(Ok(ReadSuccess { needs_whole_rows: true, ..Default::default() }));
+            }
             return;
         }
         // First, mark requests as slow if they have exceeded the hedge delay. The following steps
@@ -489,6 +518,7 @@ impl ReadQuorum {
             clock: self.clock.clone(),
             responded: responded.positions().map(node_at).collect(),
             repaired: repaired.positions().map(node_at).collect(),
+            needs_whole_rows: false,
         }
     }
 
@@ -566,10 +596,15 @@ impl ReadQuorum {
         replica.fail_repair() || was_pending
     }
 
-    /// Ends the read at its deadline, with a timeout if the result is still undecided.
-    fn finish_at_deadline(&mut self) {
+    /// Sends no more messages, and waits for no more replies.
+    fn stop(&mut self) {
         self.expired = true;
         self.replicas.iter_mut().for_each(ReadReplicaState::cancel_unsent_messages);
+    }
+
+    /// Ends the read at its deadline, with a timeout if the result is still undecided.
+    fn finish_at_deadline(&mut self) {
+        self.stop();
         if !self.decided {
             let (required, received) = self.required_and_received_counts();
             self.set_result(Err(timeout_error(required, received, Outcome::Unknown)));

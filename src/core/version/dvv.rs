@@ -41,16 +41,18 @@
 
 pub(super) mod codec;
 mod context;
+mod excerpt;
 pub(super) mod lifetime;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
 use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, RowData, Timestamp, Version};
 pub use codec::CrdtDecodeError;
 pub use context::Context;
+pub use excerpt::excerpt_of;
 use lifetime::last_lifetime;
 
 /// The sibling count at which a key triggers a warning.
@@ -69,6 +71,10 @@ pub const MAX_RECORD_ITEMS: usize = 10_000;
 /// The maximum size to which an update may grow a record, including field names and the
 /// copies of concurrently added elements. The limit does not apply to a put.
 pub const MAX_RECORD_BYTES: usize = 4 << 20;
+
+/// Rows up to this size are always sent in full. Unlike a delta or an excerpt, a full row can be
+/// merged with any other, so it never needs another round trip.
+pub const MAX_FULL_ROW_BYTES: usize = 1 << 10;
 
 /// The expiry time of a key without a TTL.
 pub const NEVER: Expiry = Expiry(u64::MAX);
@@ -303,9 +309,7 @@ impl CrdtRow {
     /// Decodes only the clock of a stored row.
     pub(super) fn clock_of(record: &RowData) -> Result<VersionVector, CrdtDecodeError> {
         let mut bytes = record.value.clone().ok_or(CrdtDecodeError::Malformed)?;
-        codec::take_format_version(&mut bytes)?;
-        let _height = bytes.try_get_u16()?;
-        codec::take_clock(&mut bytes)
+        Ok(codec::take_row_start(&mut bytes)?.clock)
     }
 
     /// Like [`CrdtRow::to_record`], for a row whose encoding is already known.

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
 use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
-use crate::version::dvv::{Context, CrdtRow};
+use crate::version::dvv::{Context, CrdtRow, excerpt_of};
 use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fields};
 use crate::version::merging::{is_valid_record, merge_records, stays_dead_when_merged};
 use crate::version::tests::{OTHER, PREFERRED, fields_at, operations, owner_at};
@@ -246,6 +246,27 @@ proptest! {
         prop_assert_eq!(&a.merged_with(a), a);
         prop_assert_eq!(a.merged_with(b).merged_with(a), a.merged_with(b));
         prop_assert_eq!(version_of(a) == version_of(b), a == b);
+    }
+
+    #[test]
+    fn excerpt_reads_like_its_row(steps in arbitrary_steps(true)) {
+        let history = History::run(MergeStrategy::Record, &steps);
+        for state in &history.states {
+            let Some(record) = state.row.to_record() else { continue };
+            for names in [&["a"][..], &["n"], &["s"], &["a", "o", "s", "z"]] {
+                let names = names.iter().copied().map(Bytes::from).collect();
+                let excerpt = excerpt_of(&record, &names).expect("the row is valid");
+                prop_assert_eq!(excerpt_of(&excerpt, &names), Ok(excerpt.clone()));
+                let is_valid = is_valid_record(MergeStrategy::Record, &excerpt);
+                prop_assert_eq!(is_valid, excerpt == record);
+                let excerpt = CrdtRow::from_record(&excerpt).expect("an excerpt decodes");
+                prop_assert_eq!(excerpt.context_for(&names), state.row.context_for(&names));
+                for now_ms in (0..history.now_ms + 12).step_by(3) {
+                    let read = |row| CrdtContent::from_selected_fields(row, &names, now_ms);
+                    prop_assert_eq!(read(&excerpt), read(&state.row));
+                }
+            }
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::version::content::{ContentKind, CrdtContent};
 use crate::version::delta::Delta;
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
-    MAX_SIBLINGS_BYTES, NEVER, Payload,
+    MAX_SIBLINGS_BYTES, NEVER, Payload, excerpt_of,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
 use crate::version::merging::{apply_backup_row, is_valid_record, merge_incoming, merge_records};
@@ -145,6 +145,16 @@ fn assert_detects(bug: PlantedBug, correct: &str, wrong: &str, scenario: impl Fn
     let planted = scenario();
     PlantedBug::set(None);
     assert_eq!(planted, if cfg!(debug_assertions) { wrong } else { correct }, "{bug:?}");
+}
+
+#[test]
+fn excerpt_shows_that_a_record_without_the_selected_field_exists() {
+    let record = record_of(&create(owner_at(1, 1), set("other", "value")));
+    assert_detects(PlantedBug::ExcerptOmitsGenerations, "true", "false", || {
+        let names = texts(&["missing"]);
+        let excerpt = CrdtRow::from_record(&excerpt_of(&record, &names).unwrap()).unwrap();
+        CrdtContent::from_selected_fields(&excerpt, &names, 1).value.is_some().to_string()
+    });
 }
 
 #[test]

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
 use crate::version::delta::Delta;
+use crate::version::dvv::lifetime::Lifetime;
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
     MAX_SIBLINGS_BYTES, NEVER, Payload,
@@ -300,8 +301,8 @@ impl RowUpdate {
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
         let mut editor = RowEditor::new(row, undo_log, owner, context);
-        let size_before = RowSize::of(&editor);
-        let existed = size_before.items > 0;
+        let lifetime_before = editor.lifetime().clone();
+        let existed = editor.live_content().next().is_some();
         let mut results = Vec::new();
         let initial_expiry = self.expiry.or(self.default_expiry);
         match &self.change {
@@ -315,7 +316,8 @@ impl RowUpdate {
         }
         editor.prune_offsets(owner.floor);
 
-        let size = RowSize::of(&editor);
+        let lifetime = editor.lifetime().clone();
+        let is_empty = editor.live_content().next().is_none();
         let adds_content = undo_log.adds_content();
         if is_siblings && let Some(context) = &self.context {
             // This also replaces the siblings that the client has read from other replicas.
@@ -327,11 +329,15 @@ impl RowUpdate {
                 return Err(UpdateError::PriorReadRequired);
             }
         }
-        if adds_content {
-            self.check_limits(owner.merge, size_before, size)?;
-        }
         let record = row.to_record().ok_or(UpdateError::Corrupt)?;
-        let is_empty = size.items == 0;
+        // The entries and their encoding are upper bounds, which spare most records the count.
+        let may_exceed_limits = is_siblings
+            || row.entries.len() > MAX_RECORD_ITEMS
+            || record.value_len() > MAX_RECORD_BYTES;
+        if adds_content && may_exceed_limits {
+            let before = || RowSize::of(undo_log.entries_before(row), &lifetime_before);
+            self.check_limits(owner.merge, &before, RowSize::of(&row.entries, &lifetime))?;
+        }
         Ok(AppliedUpdate { record, delta: None, existed, is_empty, results, adds_content })
     }
 
@@ -340,19 +346,21 @@ impl RowUpdate {
     fn check_limits(
         &self,
         merge: MergeStrategy,
-        before: RowSize,
+        before: &dyn Fn() -> RowSize,
         after: RowSize,
     ) -> Result<(), UpdateError> {
-        let grows_past = |after: usize, before: usize, max: usize| after > max && after > before;
+        let grows_past = |quantity: fn(RowSize) -> usize, max: usize| {
+            quantity(after) > max && quantity(after) > quantity(before())
+        };
         if merge == MergeStrategy::Siblings {
-            let is_too_large = grows_past(after.values, before.values, MAX_SIBLINGS)
-                || (after.values > 1 && grows_past(after.bytes, before.bytes, MAX_SIBLINGS_BYTES));
+            let is_too_large = grows_past(|size| size.values, MAX_SIBLINGS)
+                || (after.values > 1 && grows_past(|size| size.bytes, MAX_SIBLINGS_BYTES));
             return if is_too_large { Err(UpdateError::TooManySiblings) } else { Ok(()) };
         }
         // A put is limited by the maximum size of a value, unless it leaves other values.
         let is_single_value = matches!(self.change, CrdtChange::Put(_)) && after.values == 1;
-        let is_too_large = grows_past(after.items, before.items, MAX_RECORD_ITEMS)
-            || (!is_single_value && grows_past(after.bytes, before.bytes, MAX_RECORD_BYTES));
+        let is_too_large = grows_past(|size| size.items, MAX_RECORD_ITEMS)
+            || (!is_single_value && grows_past(|size| size.bytes, MAX_RECORD_BYTES));
         if is_too_large { Err(UpdateError::RecordTooLarge) } else { Ok(()) }
     }
 }
@@ -368,10 +376,11 @@ struct RowSize {
 }
 
 impl RowSize {
-    fn of(editor: &RowEditor<'_>) -> RowSize {
+    /// Measures the content of `lifetime` among the sorted `entries`.
+    fn of<'a>(entries: impl IntoIterator<Item = &'a Entry>, lifetime: &Lifetime) -> RowSize {
         let mut size = RowSize::default();
         let mut previous: Option<&Entry> = None;
-        for entry in editor.live_content() {
+        for entry in entries.into_iter().filter(|it| it.is_content() && lifetime.contains(it)) {
             let in_field = previous.filter(|previous| previous.field == entry.field);
             if in_field.is_none() {
                 size.bytes += entry.field.len();

@@ -210,6 +210,7 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
 fn record_or_version_strategy() -> impl Strategy<Value = DataOrVersion> {
     prop_oneof![
         record_strategy().prop_map(DataOrVersion::Data),
+        record_strategy().prop_map(DataOrVersion::Excerpt),
         row_version_strategy().prop_map(|version| DataOrVersion::Clock(version, Box::default())),
         row_version_strategy().prop_map(DataOrVersion::Version)
     ]

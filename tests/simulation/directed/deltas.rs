@@ -1,4 +1,4 @@
-//! The replication of large records as deltas.
+//! Large records, which are replicated as deltas and read as excerpts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,6 +115,17 @@ impl Fixture {
         result.expect("the required replicas are reachable");
     }
 
+    async fn read_field(
+        &self,
+        machine: usize,
+        options: RequestOptions,
+        field: &'static str,
+    ) -> Option<FieldValue> {
+        let read = Operation::GetFields(BTreeSet::from([Bytes::from(field)]));
+        let reply = self.node(machine).request(Key::from(KEY), read, options).await.ok()?;
+        decode_fields(reply.value?)?.remove(field.as_bytes())
+    }
+
     /// Returns whether all owners have the same content. Their rows' heights depend on the order in
     /// which concurrent updates arrived, and only a repair makes those equal.
     fn have_owners_converged(&self) -> bool {
@@ -177,6 +188,27 @@ fn traffic_of_an_update_does_not_grow_with_the_record() {
     let large = run_in_virtual_time(traffic_of_updates(9_000));
     let is_bounded = small.iter().zip(large).all(|(small, large)| large <= 2 * small);
     assert!(is_bounded, "{large:?} bytes for a large record, {small:?} for a small one");
+}
+
+/// Returns the traffic of one read of a small field through each node.
+async fn traffic_of_field_reads(elements: usize) -> usize {
+    let fixture = Fixture::start(SPEC, elements).await;
+    fixture.update(fixture.owners[0], Level::All, increment(1)).await;
+    fixture.cluster.network.start_capture();
+    for machine in 0..SPEC.machines {
+        let count = fixture.read_field(machine, options(Level::Quorum), "count").await;
+        assert_eq!(count, Some(FieldValue::Counter(1)));
+    }
+    let bytes = request_bytes(&fixture.cluster.network.finish_capture());
+    fixture.cluster.shut_down();
+    bytes
+}
+
+#[test]
+fn traffic_of_reading_a_field_does_not_grow_with_the_record() {
+    let small = run_in_virtual_time(traffic_of_field_reads(10));
+    let large = run_in_virtual_time(traffic_of_field_reads(9_000));
+    assert!(large <= small, "{large} bytes for a large record, {small} for a small one");
 }
 
 #[test]
@@ -266,6 +298,18 @@ fn replica_with_a_gap_gets_the_full_row() {
         fixture.update(fixture.owners[0], Level::All, increment(1)).await;
         let has_converged = fixture.have_owners_converged();
         has_lost_element(fixture.finish("set").await) && has_converged
+    });
+}
+
+#[test]
+fn read_of_a_field_merges_and_repairs_different_rows() {
+    assert_detects_planted_bug(PlantedBug::ExcerptsNotCompared, async || {
+        let fixture = start_with_lost_delta().await;
+        let stale = fixture.owners[2];
+        let merged = fixture.read_field(stale, options(Level::All), "set").await;
+        let repaired = fixture.read_field(stale, options(Level::One), "set").await;
+        fixture.cluster.shut_down();
+        has_lost_element(merged) && has_lost_element(repaired)
     });
 }
 

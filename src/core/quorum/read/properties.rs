@@ -377,7 +377,7 @@ impl ReadParams {
 impl ModelReplica {
     fn read(&self, want: ReadMode) -> ReplicaReadResult {
         let holding = self.record.clone().map(|record| match want {
-            ReadMode::Value => DataOrVersion::Data(record),
+            ReadMode::Value | ReadMode::Fields(_) => DataOrVersion::Data(record),
             ReadMode::Version | ReadMode::Clock => DataOrVersion::Version(record.row_version()),
         });
         ReplicaReadResult { record: holding, complete: self.complete }
@@ -403,6 +403,7 @@ prop_compose! {
             at_least: seen.then(|| record_at_timestamp(at_least).version),
             blocking_repair,
             version_only: false,
+            fields: None,
             hedge_after: hedge.then(|| Duration::from_millis(10)),
             deadline: DEADLINE,
         }

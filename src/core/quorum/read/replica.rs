@@ -12,7 +12,7 @@ use crate::types::{Moment, NodeId, RowVersion};
 const MAX_OUTDATED_RESPONSES: u32 = 16;
 
 /// The state of the read request to a replica: none, waiting to be sent, or in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RequestState {
     None,
     Queued { want: ReadMode, since: Moment },
@@ -108,8 +108,8 @@ impl ReadReplicaState {
 
     /// Returns whether the pending request asks for the value or only the version. Returns `None`
     /// if there is no pending request, or if it has exceeded the hedge delay.
-    pub(super) fn pending_read_mode_unless_slow(&self) -> Option<ReadMode> {
-        match self.request {
+    pub(super) fn pending_read_mode_unless_slow(&self) -> Option<&ReadMode> {
+        match &self.request {
             RequestState::Queued { want, .. }
             | RequestState::InFlight { want, slow: false, .. } => Some(want),
             _ => None,
@@ -148,9 +148,9 @@ impl ReadReplicaState {
 
     /// Marks the queued request, if any, as in flight, and returns its destination and read mode.
     pub(super) fn poll_request(&mut self) -> Option<(NodeId, ReadMode)> {
-        let RequestState::Queued { want, since } = self.request else { return None };
+        let RequestState::Queued { want, since } = self.request.clone() else { return None };
         self.contacted = true;
-        self.request = RequestState::InFlight { want, since, slow: false };
+        self.request = RequestState::InFlight { want: want.clone(), since, slow: false };
         Some((self.node, want))
     }
 

@@ -4,6 +4,7 @@ use super::ReadQuorum;
 use super::replica::{ReadReplicaState, RepairState, ResponseState};
 use crate::kv::RequestError;
 use crate::message::{DataOrVersion, ReadMode, ReplicaReadResult, ReplicaRejection};
+use crate::plant;
 use crate::quorum::owners::{OwnerQuorum, ReplicaSet};
 use crate::types::{RowData, Version};
 use crate::version::dvv::{Context, CrdtRow};
@@ -13,7 +14,16 @@ impl ReadQuorum {
     /// Returns whether a replica's response is usable. It is unusable only if it contains a record
     /// that is invalid for the keyspace's merge strategy.
     pub fn is_valid_response(&self, found: &ReplicaReadResult) -> bool {
-        !matches!(&found.record, Some(DataOrVersion::Data(record)) if !is_valid_record(self.setup.merge, record))
+        match &found.record {
+            // Replicas usually agree, and a large row takes long to validate.
+            Some(DataOrVersion::Data(record)) => {
+                self.record.as_ref() == Some(record) || is_valid_record(self.setup.merge, record)
+            }
+            Some(DataOrVersion::Excerpt(excerpt)) => {
+                self.setup.fields.is_some() && CrdtRow::from_record(excerpt).is_ok()
+            }
+            Some(DataOrVersion::Version(_) | DataOrVersion::Clock(..)) | None => true,
+        }
     }
 
     /// Returns the replicas that match `predicate`.
@@ -72,6 +82,13 @@ impl ReadQuorum {
         (lacks_value && !self.setup.version_only) || self.setup.seen.is_some()
     }
 
+    /// Returns true if the read has received an excerpt, but needs a merge or a repair.
+    pub(super) fn needs_whole_rows(&self) -> bool {
+        plant!(ExcerptsNotCompared, return false);
+        self.has_excerpt
+            && (self.needs_full_record() || self.replicas.iter().any(|it| self.is_stale(it)))
+    }
+
     /// Returns true if a pending request for the full value may still return the newest record.
     /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
     pub(super) fn may_still_receive_value(&self) -> bool {
@@ -109,6 +126,10 @@ impl ReadQuorum {
         self.newest = self.newest.max(Some(response.version()));
         let record = match response {
             DataOrVersion::Data(record) => record,
+            DataOrVersion::Excerpt(excerpt) => {
+                self.has_excerpt = true;
+                excerpt
+            }
             DataOrVersion::Version(_) => return,
             DataOrVersion::Clock(_, clock) => {
                 let merged = self.clock.get_or_insert_default();
@@ -118,15 +139,16 @@ impl ReadQuorum {
             }
         };
         let merged = match self.record.take() {
+            Some(current) if self.has_excerpt => current,
             Some(current) => merge_records(self.setup.merge, current, record),
             None => record,
         };
         // The merge of two CRDT records can have a higher version than either input, so update the
         // newest version again.
         self.newest = self.newest.max(Some(merged.row_version()));
-        let reached =
-            |seen: &Context| CrdtRow::from_record(&merged).is_ok_and(|row| seen.is_seen_by(&row));
-        self.setup.seen.take_if(|seen| reached(seen));
+        self.setup
+            .seen
+            .take_if(|seen| Context::from_clock_of(&merged).is_ok_and(|clock| clock.covers(seen)));
         self.record = Some(merged);
     }
 }

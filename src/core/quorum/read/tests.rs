@@ -1,4 +1,5 @@
 mod at_least;
+mod fields;
 mod regions;
 mod repair;
 mod transfer;
@@ -64,11 +65,15 @@ impl ScriptedStateMachine for ScriptedRead {
 
     fn poll_effect_as_text(&mut self) -> Option<String> {
         Some(match self.read.poll()? {
+            ReadEffect::SendRequest { to, want: ReadMode::Fields(_) } => {
+                format!("get {} fields", to.0)
+            }
             ReadEffect::SendRequest { to, want } => format!("get {} {want:?}", to.0).to_lowercase(),
             ReadEffect::Repair { to, record, blocking } => {
                 let kind = if blocking { "sync-repair" } else { "repair" };
                 format!("{kind} {} {}", to.0, format_record(&record))
             }
+            ReadEffect::Respond(Ok(success)) if success.needs_whole_rows => "again".to_owned(),
             ReadEffect::Respond(Ok(success)) => format!(
                 "ok {} {}{}",
                 success.record.as_ref().map_or("none".to_owned(), format_record),
@@ -85,8 +90,8 @@ impl ScriptedStateMachine for ScriptedRead {
 }
 
 /// Parses a replica's response from its script notation. `v5` is a value with timestamp 5, `t5` is
-/// a tombstone, `#5` is a version without the value, and `none` means that the replica has no
-/// record.
+/// a tombstone, `e5` is an excerpt, `#5` is a version without the value, and `none` means that the
+/// replica has no record.
 fn parse_replica_response(text: &str, complete: bool) -> ReplicaReadResult {
     let (kind, timestamp) = text.split_at(1);
     let version = |timestamp: &str| version_at(timestamp.parse().expect("valid timestamp"));
@@ -95,6 +100,7 @@ fn parse_replica_response(text: &str, complete: bool) -> ReplicaReadResult {
             let value = Some(Bytes::copy_from_slice(timestamp.as_bytes()));
             Some(DataOrVersion::Data(RowData::new(version(timestamp), value)))
         }
+        "e" => Some(DataOrVersion::Excerpt(RowData::new(version(timestamp), Some(Bytes::new())))),
         "t" => Some(DataOrVersion::Data(RowData::new(version(timestamp), None))),
         "#" => Some(DataOrVersion::Version(version(timestamp).into())),
         _ => None,
@@ -117,6 +123,7 @@ fn format_record(record: &RowData) -> String {
 /// * `r`: the read quorum, unless the line names a level.
 /// * `least`: the minimum version that the client requires.
 /// * `blocking`: read repair completes before the response.
+/// * `fields`: the read selects fields of a record.
 /// * `hedge`: the hedging delay in milliseconds.
 /// * `first`, `second` and `hold`, for a partition that is being transferred: the number of
 ///   primaries in the first owner set, the nodes of the second owner set, and the quorum of the
@@ -132,10 +139,11 @@ fn start_read(setup: &str) -> ScriptedRead {
         primaries: script::parse_primaries(setup),
         quorums: script::parse_quorums(setup, keywords),
         at_least: script::first_number_after_keyword(setup, "least").map(version_at),
-        merge: MergeStrategy::Lww,
+        merge: if setup.contains("fields") { MergeStrategy::Record } else { MergeStrategy::Lww },
         seen: None,
         blocking_repair: setup.contains("blocking"),
         version_only: false,
+        fields: setup.contains("fields").then(Default::default),
         hedge_after: script::first_number_after_keyword(setup, "hedge").map(Duration::from_millis),
         deadline: DEADLINE,
     };

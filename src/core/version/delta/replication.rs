@@ -8,13 +8,10 @@ use bytes::Bytes;
 
 use super::{Delta, DeltaOutcome, with_dot};
 use crate::types::{Incarnation, MergeStrategy, RowData};
-use crate::version::dvv::{Context, CrdtRow, Entry, VersionVector};
+use crate::version::dvv::{Context, CrdtRow, Entry, MAX_FULL_ROW_BYTES, VersionVector};
 use crate::version::merging::{MergedRow, is_valid_record};
 
 const DELTA_MARKER: u8 = 0xde;
-
-/// Rows up to this size are replicated in full, because a full row never has to wait for a gap.
-const MAX_FULL_ROW_BYTES: usize = 1 << 10;
 
 /// The reason why a replica cannot apply a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

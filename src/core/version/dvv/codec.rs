@@ -25,7 +25,10 @@ pub(in crate::version) const FORMAT_VERSION: u8 = 1;
 /// The size of a row's format version and height.
 pub(super) const ROW_HEADER_BYTES: usize = 3;
 
-const VALUE_TAG: u8 = 0;
+/// The size of an entry's dot.
+pub(super) const DOT_BYTES: usize = 12;
+
+pub(super) const VALUE_TAG: u8 = 0;
 const ELEMENT_TAG: u8 = 1;
 const SUBTOTAL_TAG: u8 = 2;
 const OFFSET_TAG: u8 = 3;
@@ -76,7 +79,7 @@ impl WriterTable {
         put_count(out, index);
     }
 
-    pub(in crate::version) fn take(&self, bytes: &mut Bytes) -> Result<Writer, CrdtDecodeError> {
+    pub(in crate::version) fn take(&self, bytes: &mut impl Buf) -> Result<Writer, CrdtDecodeError> {
         self.0.get(bytes.try_get_u32()? as usize).copied().ok_or(CrdtDecodeError::Malformed)
     }
 }
@@ -91,12 +94,107 @@ pub(super) fn encode_row(row: &CrdtRow) -> Bytes {
 }
 
 pub(super) fn decode_row(mut bytes: Bytes) -> Result<CrdtRow, CrdtDecodeError> {
-    take_format_version(&mut bytes)?;
-    let height = bytes.try_get_u16()?;
-    let clock = take_clock(&mut bytes)?;
-    let entries = take_entries(&mut bytes, &clock)?;
+    let mut row = take_row_start(&mut bytes)?;
+    row.entries = take_entries(&mut bytes, &row.clock)?;
     require(bytes.is_empty())?;
-    Ok(CrdtRow { clock, entries, height })
+    Ok(row)
+}
+
+/// Decodes the part of a row that precedes its entries.
+pub(super) fn take_row_start(bytes: &mut Bytes) -> Result<CrdtRow, CrdtDecodeError> {
+    take_format_version(bytes)?;
+    let height = bytes.try_get_u16()?;
+    Ok(CrdtRow { clock: take_clock(bytes)?, entries: BTreeSet::new(), height })
+}
+
+/// An entry whose dot and payload have not been decoded.
+#[derive(Clone, Copy)]
+pub(super) struct EncodedEntry<'a> {
+    pub(super) field: &'a [u8],
+    pub(super) generation: Generation,
+    /// Whether the entry is the first one of a named field.
+    pub(super) starts_field: bool,
+    /// The tag without its flags.
+    pub(super) kind: u8,
+    /// The dot, followed by the payload.
+    pub(super) body: &'a [u8],
+}
+
+impl EncodedEntry<'_> {
+    /// Like [`Entry::is_content`].
+    pub(super) fn is_content(&self) -> bool {
+        matches!(self.kind, VALUE_TAG | ELEMENT_TAG | SUBTOTAL_TAG)
+    }
+}
+
+/// Passes each entry of a list to `visit`, and returns the bytes after the list. Allocates nothing,
+/// and checks only what it needs to find the next entry.
+pub(super) fn scan_entries<'a>(
+    mut bytes: &'a [u8],
+    mut visit: impl FnMut(EncodedEntry<'a>) -> Result<(), CrdtDecodeError>,
+) -> Result<&'a [u8], CrdtDecodeError> {
+    let mut field: &[u8] = &[];
+    let mut generation = Generation::default();
+    for _ in 0..bytes.try_get_u32()? {
+        let tag = bytes.try_get_u8()?;
+        let starts_field = tag & NEW_FIELD_FLAG != 0;
+        if starts_field {
+            let length = bytes.try_get_u32()? as usize;
+            field = bytes.split_off(..length).ok_or(CrdtDecodeError::Malformed)?;
+        }
+        if tag & NEW_GENERATION_FLAG != 0 {
+            let next = Generation { created_ms: bytes.try_get_u64()?, id: bytes.try_get_u64()? };
+            require(next != generation)?;
+            generation = next;
+        }
+        let kind = tag & !(NEW_FIELD_FLAG | NEW_GENERATION_FLAG);
+        let payload_bytes = match kind {
+            VALUE_TAG | ELEMENT_TAG => {
+                let mut payload = bytes.get(DOT_BYTES..).ok_or(CrdtDecodeError::Malformed)?;
+                size_of::<u32>() + payload.try_get_u32()? as usize
+            }
+            CREATED_TAG => 0,
+            INHERITED_TTL_TAG | REQUESTED_TTL_TAG | EXPIRED_TAG => size_of::<u64>(),
+            SUBTOTAL_TAG => 2 * size_of::<u64>(),
+            OFFSET_TAG | SETTLED_OFFSET_TAG => 5 * size_of::<u64>(),
+            _ => return Err(CrdtDecodeError::Malformed),
+        };
+        let body =
+            bytes.split_off(..DOT_BYTES + payload_bytes).ok_or(CrdtDecodeError::Malformed)?;
+        visit(EncodedEntry { field, generation, starts_field, kind, body })?;
+    }
+    Ok(bytes)
+}
+
+/// Writes the start of each entry in a list, which depends on the previous entry.
+#[derive(Default)]
+pub(super) struct EntryHeaders<'a> {
+    field: &'a [u8],
+    generation: Generation,
+}
+
+impl<'a> EntryHeaders<'a> {
+    pub(super) fn put(
+        &mut self,
+        out: &mut Vec<u8>,
+        kind: u8,
+        field: &'a [u8],
+        generation: Generation,
+    ) {
+        let is_new_generation = generation != self.generation;
+        let tag = if is_new_generation { kind | NEW_GENERATION_FLAG } else { kind };
+        if field == self.field {
+            out.push(tag);
+        } else {
+            out.push(tag | NEW_FIELD_FLAG);
+            put_bytes(out, field);
+        }
+        if is_new_generation {
+            out.put_u64(generation.created_ms);
+            out.put_u64(generation.id);
+        }
+        *self = EntryHeaders { field, generation };
+    }
 }
 
 pub(in crate::version) fn put_entries(
@@ -106,10 +204,9 @@ pub(in crate::version) fn put_entries(
 ) {
     let writers = WriterTable::new(clock);
     put_count(out, entries.len());
-    let mut field: &[u8] = &[];
-    let mut generation = Generation::default();
+    let mut headers = EntryHeaders::default();
     for entry in entries {
-        let mut tag = match &entry.payload {
+        let kind = match &entry.payload {
             Payload::Value(_) => VALUE_TAG,
             Payload::Element(_) => ELEMENT_TAG,
             Payload::Subtotal { .. } => SUBTOTAL_TAG,
@@ -120,21 +217,7 @@ pub(in crate::version) fn put_entries(
             Payload::Ttl(TtlEntry::Inherited(_)) => INHERITED_TTL_TAG,
             Payload::Ttl(TtlEntry::Requested(_)) => REQUESTED_TTL_TAG,
         };
-        if entry.generation != generation {
-            tag |= NEW_GENERATION_FLAG;
-        }
-        if entry.field == field {
-            out.put_u8(tag);
-        } else {
-            field = &entry.field;
-            out.put_u8(tag | NEW_FIELD_FLAG);
-            put_bytes(out, field);
-        }
-        if entry.generation != generation {
-            generation = entry.generation;
-            out.put_u64(generation.created_ms);
-            out.put_u64(generation.id);
-        }
+        headers.put(out, kind, &entry.field, entry.generation);
         writers.put(out, entry.dot.writer);
         out.put_u64(entry.dot.timestamp.0);
         match &entry.payload {
@@ -165,40 +248,37 @@ pub(in crate::version) fn take_entries(
 ) -> Result<BTreeSet<Entry>, CrdtDecodeError> {
     let writers = WriterTable::new(clock);
     let mut entries: Vec<Entry> = Vec::new();
-    let mut field = Bytes::new();
-    let mut generation = Generation::default();
-    for _ in 0..bytes.try_get_u32()? {
-        let tag = bytes.try_get_u8()?;
-        if tag & NEW_FIELD_FLAG != 0 {
-            let next = take_bytes(bytes)?;
-            require(next > field)?;
-            field = next;
-        }
-        if tag & NEW_GENERATION_FLAG != 0 {
-            let next = Generation { created_ms: bytes.try_get_u64()?, id: bytes.try_get_u64()? };
-            require(next != generation)?;
-            generation = next;
-        }
-        let writer = writers.take(bytes)?;
-        let dot = Dot { timestamp: take_timestamp(bytes)?, writer };
-        let payload = take_payload(bytes, tag & !(NEW_FIELD_FLAG | NEW_GENERATION_FLAG))?;
+    let mut previous_field: &[u8] = &[];
+    let buffer = bytes.clone();
+    let rest = scan_entries(&buffer, |encoded| {
+        let EncodedEntry { field, generation, starts_field, kind, mut body } = encoded;
+        let writer = writers.take(&mut body)?;
+        let dot = Dot { timestamp: take_timestamp(&mut body)?, writer };
+        let payload = take_payload(&buffer, body, kind)?;
         let is_consistent = match &payload {
             Payload::Offset(offset) => offset.through <= dot.timestamp,
             Payload::Ttl(_) => field.is_empty(),
             Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => true,
         };
-        let entry = Entry { field: field.clone(), payload, dot, generation };
-        let is_sorted = entries.last().is_none_or(|last| *last < entry);
-        require(is_consistent && is_sorted && clock.covers(dot))?;
+        let entry = Entry { field: buffer.slice_ref(field), payload, dot, generation };
+        let is_sorted = match starts_field {
+            true => previous_field < field,
+            false => entries.last().is_none_or(|last| *last < entry),
+        };
+        previous_field = field;
         entries.push(entry);
-    }
+        require(is_consistent && is_sorted && clock.covers(dot))
+    })?;
+    bytes.advance(buffer.len() - rest.len());
     Ok(BTreeSet::from_iter(entries))
 }
 
-fn take_payload(bytes: &mut Bytes, tag: u8) -> Result<Payload, CrdtDecodeError> {
+/// Decodes a payload that [`scan_entries`] has found in `buffer`.
+fn take_payload(buffer: &Bytes, mut payload: &[u8], tag: u8) -> Result<Payload, CrdtDecodeError> {
+    let bytes = &mut payload;
     Ok(match tag {
-        VALUE_TAG => Payload::Value(take_bytes(bytes)?),
-        ELEMENT_TAG => Payload::Element(take_bytes(bytes)?),
+        VALUE_TAG => Payload::Value(buffer.slice_ref(&bytes[size_of::<u32>()..])),
+        ELEMENT_TAG => Payload::Element(buffer.slice_ref(&bytes[size_of::<u32>()..])),
         SUBTOTAL_TAG => {
             Payload::Subtotal { run: take_timestamp(bytes)?, sum: bytes.try_get_i64()? }
         }
@@ -248,11 +328,11 @@ fn put_writer(out: &mut Vec<u8>, writer: Writer) {
     out.put_u64(writer.first.0);
 }
 
-fn take_writer(bytes: &mut Bytes) -> Result<Writer, CrdtDecodeError> {
+fn take_writer(bytes: &mut impl Buf) -> Result<Writer, CrdtDecodeError> {
     Ok(Writer { incarnation: Incarnation(bytes.try_get_u64()?), first: take_timestamp(bytes)? })
 }
 
-fn take_timestamp(bytes: &mut Bytes) -> Result<Timestamp, CrdtDecodeError> {
+fn take_timestamp(bytes: &mut impl Buf) -> Result<Timestamp, CrdtDecodeError> {
     Ok(Timestamp(bytes.try_get_u64()?))
 }
 

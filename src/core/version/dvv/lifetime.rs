@@ -128,7 +128,14 @@ fn group_by_overlap(generations: &Generations) -> Vec<Lifetime> {
 fn generations_of(row: &CrdtRow) -> Generations {
     let mut generations = Generations::new();
     let mut ttl_entries = Vec::new();
+    let mut latest_with_content = None;
     for entry in &row.entries {
+        // Nearly all entries of a large record add nothing to what the previous one has shown.
+        if entry.is_content()
+            && latest_with_content.replace(entry.generation) == Some(entry.generation)
+        {
+            continue;
+        }
         let own = generations.entry(entry.generation).or_default();
         own.has_content |= entry.is_content();
         if let Payload::Ttl(ttl) = entry.payload {

@@ -85,6 +85,10 @@ impl<'a> RowEditor<'a> {
         editor
     }
 
+    pub(super) fn lifetime(&self) -> &Lifetime {
+        &self.lifetime
+    }
+
     pub(super) fn live_content(&self) -> impl Iterator<Item = &Entry> {
         self.row.entries.iter().filter(|entry| self.is_live(entry))
     }
@@ -179,12 +183,15 @@ impl<'a> RowEditor<'a> {
                 kept.push(lifetime);
             }
         }
-        let pruned = self.row.entries.iter().filter(|entry| {
-            !matches!(entry.payload, Payload::Offset(_))
-                && !self.lifetime.contains(entry)
-                && !kept.iter().any(|it| it.contains(entry))
-        });
-        self.remove_all(pruned.cloned().collect());
+        let is_pruned = |entry: &Entry| {
+            !self.lifetime.contains(entry) && !kept.iter().any(|it| it.contains(entry))
+        };
+        let mut pruned = self.ttl_entries(is_pruned);
+        // All content belongs to some lifetime, so most updates need not search it.
+        if kept.len() < expired.len() {
+            pruned.extend(self.row.content().filter(|entry| is_pruned(entry)).cloned());
+        }
+        self.remove_all(pruned);
         kept
     }
 

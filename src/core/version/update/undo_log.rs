@@ -44,6 +44,11 @@ impl UndoLog {
         self.added.iter().any(Entry::is_content)
     }
 
+    /// Returns the entries that `row` had before the update, in order.
+    pub(super) fn entries_before<'a>(&'a self, row: &'a CrdtRow) -> BTreeSet<&'a Entry> {
+        row.entries.difference(&self.added).chain(&self.removed).collect()
+    }
+
     pub(super) fn undo(self, row: &mut CrdtRow) {
         for entry in &self.added {
             row.entries.remove(entry);

@@ -247,7 +247,6 @@ impl RowCopier {
     ) -> Result<usize, AntiEntropyError> {
         let RowBatch { peer, keyspace, topology, .. } = *batch;
         let epoch = topology.epoch;
-        let mode = ReadMode::Value;
         let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
@@ -255,6 +254,7 @@ impl RowCopier {
             let floor = topology.floor_agreed_by(peer, (keyspace, partition));
             let call = self.calls.send(peer, CLASS, |request| {
                 let key = key.clone();
+                let mode = ReadMode::Value;
                 Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor })
             })?;
             calls.push((key, partition, call));
