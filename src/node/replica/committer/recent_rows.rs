@@ -9,13 +9,16 @@
 use coterie_core::types::{Key, KeyspaceId, RowData};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The table has a slot of 8 bytes for each such part of the memtable's size limit. That is about
-/// one slot for each small row that a memtable can hold.
-const MEMTABLE_BYTES_PER_SLOT: usize = 128;
+/// The table has a slot of 8 bytes for each such part of the memtable's size limit. It then covers
+/// the small rows of about two memtables, by which anti-entropy may lag on a saturated node.
+const MEMTABLE_BYTES_PER_SLOT: usize = 64;
 
 /// The bounds on the number of slots, which take between 512 KiB and 8 MiB.
 const MIN_SLOTS: usize = 64 << 10;
 const MAX_SLOTS: usize = 1 << 20;
+
+/// The number of slots that share a cache line.
+const BUCKET_SLOTS: usize = 8;
 
 /// Identifies a version of a row.
 ///
@@ -38,11 +41,17 @@ impl RowHash {
     }
 }
 
-/// The hashes of recently stored rows. A newer hash replaces an older one in the same slot.
+/// Hashes with the same remainder, newest first.
+#[derive(Clone, Copy, Default)]
+#[repr(align(64))]
+struct Bucket([u64; BUCKET_SLOTS]);
+
+/// The hashes of recently stored rows. A new hash replaces the oldest one in its bucket, so hardly
+/// any row is forgotten before half as many newer rows as there are slots have been stored.
 pub(crate) struct RecentRows {
     /// Empty until the first row is added.
-    slots: Vec<u64>,
-    slot_count: usize,
+    buckets: Vec<Bucket>,
+    bucket_count: usize,
     /// The store's count of corrupt rows when the slots were last cleared.
     loss_count: u64,
 }
@@ -50,7 +59,7 @@ pub(crate) struct RecentRows {
 impl RecentRows {
     pub(super) fn new(max_memtable_bytes: usize) -> Self {
         let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
-        RecentRows { slots: Vec::new(), slot_count, loss_count: 0 }
+        RecentRows { buckets: Vec::new(), bucket_count: slot_count / BUCKET_SLOTS, loss_count: 0 }
     }
 
     /// Adds rows that are visible. `loss_count` is the store's count of corrupt rows.
@@ -59,20 +68,22 @@ impl RecentRows {
             self.clear();
         }
         for &RowHash(hash) in rows {
-            self.slots.resize(self.slot_count, 0);
-            self.slots[hash as usize % self.slot_count] = hash;
+            self.buckets.resize(self.bucket_count, Bucket::default());
+            let Bucket(slots) = &mut self.buckets[hash as usize % self.bucket_count];
+            slots.copy_within(..BUCKET_SLOTS - 1, 1);
+            slots[0] = hash;
         }
     }
 
     /// Returns whether the row was stored, and no row has been lost or dropped since.
     pub(crate) fn contains(&self, RowHash(hash): RowHash, loss_count: u64) -> bool {
-        let slot = self.slots.get(hash as usize % self.slot_count);
-        self.loss_count == loss_count && slot == Some(&hash)
+        let bucket = self.buckets.get(hash as usize % self.bucket_count);
+        self.loss_count == loss_count && bucket.is_some_and(|Bucket(slots)| slots.contains(&hash))
     }
 
     /// Forgets all rows, because some have been dropped.
     pub(super) fn clear(&mut self) {
-        self.slots.clear();
+        self.buckets.clear();
     }
 }
 
@@ -81,6 +92,20 @@ mod tests {
     use coterie_core::types::Version;
 
     use super::*;
+
+    #[test]
+    fn nearly_all_rows_of_a_full_memtable_are_remembered() {
+        const MEMTABLE_BYTES: usize = 8 << 20;
+        const ROW_BYTES: usize = 256;
+        let record = RowData::new(Version::NONE, None);
+        let hash =
+            |number: usize| RowHash::new(KeyspaceId(1), &Key::new(&number.to_be_bytes()), &record);
+        let rows = Vec::from_iter((0..MEMTABLE_BYTES / ROW_BYTES).map(hash));
+        let mut recent = RecentRows::new(MEMTABLE_BYTES);
+        recent.extend(&rows, 0);
+        let forgotten = rows.iter().filter(|row| !recent.contains(**row, 0)).count();
+        assert!(forgotten < rows.len() / 1000, "{forgotten} of {} rows", rows.len());
+    }
 
     #[test]
     fn row_is_forgotten_after_a_loss_or_a_drop() {
