@@ -105,9 +105,9 @@ peers)
     # its stable release and conda-forge.
     peers=$PWD/target/peers
     [ -x "$peers/bin/valkey-server" ] || install_conda "$peers" valkey-server
-    if [ ! -x "$peers/bin/etcd" ]; then
-        unpack_debian unstable "$dir/etcd" etcd-server
-        cp "$dir/etcd/usr/bin/etcd" "$peers/bin/"
+    if [ ! -x "$peers/bin/etcdctl" ]; then
+        unpack_debian unstable "$dir/etcd" etcd-server etcd-client
+        cp "$dir"/etcd/usr/bin/{etcd,etcdctl} "$peers/bin/"
     fi
     "$peers/bin/valkey-server" --version
     "$peers/bin/etcd" --version

@@ -127,6 +127,7 @@ fn run_quorum_read() -> usize {
         at_least: None,
         blocking_repair: true,
         version_only: false,
+        fields: None,
         hedge_after: Some(Duration::from_millis(20)),
         deadline: DEADLINE,
     };
@@ -150,7 +151,7 @@ fn run_quorum_read() -> usize {
 fn replica_read_result(want: ReadMode) -> ReplicaReadResult {
     let record = sample_record(7);
     let holding = match want {
-        ReadMode::Value => DataOrVersion::Data(record),
+        ReadMode::Value | ReadMode::Fields(_) => DataOrVersion::Data(record),
         ReadMode::Version | ReadMode::Clock => DataOrVersion::Version(record.row_version()),
     };
     ReplicaReadResult { record: Some(holding), complete: true }

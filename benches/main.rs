@@ -21,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Parser)]
 enum Benchmark {
     /// Compare Coterie with etcd and Valkey, and write the tables and charts.
-    Compare(compare::Args),
+    Compare(Box<compare::Args>),
     /// Count the work that the nodes do per operation.
     Counters(counters::Args),
     /// Measure latency while a server is killed, frozen or slow on disk, compared with etcd.
@@ -46,7 +46,7 @@ async fn main() -> Result<()> {
     let benchmark = Benchmark::parse();
     let run = async {
         match benchmark {
-            Benchmark::Compare(args) => compare::run(args).await,
+            Benchmark::Compare(args) => compare::run(*args).await,
             Benchmark::Counters(args) => counters::run(args).await,
             Benchmark::Faults(args) => compare::faults::run(args).await,
             Benchmark::MinimalReplica(args) => compare::minimal::run(&args),

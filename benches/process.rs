@@ -63,12 +63,8 @@ impl ServerProcess {
         Ok(CLOCK_TICK * ticks.sum::<Result<u32, _>>()?)
     }
 
-    /// Returns the number that follows `name` in a file of `/proc/PID`.
     pub(crate) fn proc_field(&self, file: &str, name: &str) -> Result<u64> {
-        let text = fs::read_to_string(format!("/proc/{}/{file}", self.pid()))?;
-        let line = text.lines().find_map(|line| line.strip_prefix(name));
-        let number = line.and_then(|line| line.split_whitespace().next());
-        Ok(number.with_context(|| format!("/proc/PID/{file} has no field {name}"))?.parse()?)
+        proc_field(self.pid(), file, name)
     }
 }
 
@@ -76,6 +72,14 @@ impl Drop for ServerProcess {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the number that follows `name` in a file of `/proc/PID`.
+pub(crate) fn proc_field(pid: u32, file: &str, name: &str) -> Result<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    let number = line.and_then(|line| line.split_whitespace().next());
+    Ok(number.with_context(|| format!("/proc/PID/{file} has no field {name}"))?.parse()?)
 }
 
 /// Returns a command that runs a server without the settings in this process's environment.

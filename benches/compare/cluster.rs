@@ -112,7 +112,7 @@ impl BenchCluster {
         let mut addresses = self.addresses();
         if system.product.is_coterie() && system.keyspace == KeyspaceKind::Database {
             let node = addresses[0];
-            let find = async || find_leader(node, KeyspaceKind::Database, "ready").await;
+            let find = async || find_leader(node, system.keyspace.name(), "ready").await;
             let leader = wait_until("the database has a leader", find).await?;
             addresses.sort_by_key(|address| *address != leader);
         }
@@ -326,14 +326,10 @@ async fn create_keyspaces(nodes: &[SocketAddr]) -> Result<()> {
 }
 
 /// Returns the client address of the node that leads the shard of `key`.
-pub(super) async fn find_leader(
-    node: SocketAddr,
-    keyspace: KeyspaceKind,
-    key: &str,
-) -> Result<SocketAddr> {
+pub(super) async fn find_leader(node: SocketAddr, keyspace: &str, key: &str) -> Result<SocketAddr> {
     let request = v1::OwnersRequest {
         key: key.to_owned(),
-        keyspace: keyspace.name().to_owned(),
+        keyspace: keyspace.to_owned(),
         ..Default::default()
     };
     let owners = connect_admin(node).await?.owners(request).await?.into_inner().owners;
@@ -344,13 +340,13 @@ pub(super) async fn find_leader(
 /// Returns the shard of each key in a strong keyspace.
 pub(super) async fn find_shards(
     node: SocketAddr,
-    keyspace: KeyspaceKind,
+    keyspace: &str,
     keys: impl Iterator<Item = String>,
 ) -> Result<Vec<u32>> {
     let mut admin = connect_admin(node).await?;
     let mut shards = Vec::new();
     for key in keys {
-        let keyspace = keyspace.name().to_owned();
+        let keyspace = keyspace.to_owned();
         let request = v1::OwnersRequest { key, keyspace, ..Default::default() };
         shards.push(admin.owners(request).await?.into_inner().partition);
     }

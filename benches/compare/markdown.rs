@@ -39,7 +39,9 @@ pub(super) fn results_page(results: &Results) -> String {
     for part in results.parts() {
         page.block(&format!("## {}", part.title()));
         page.paragraph(&describe_part(part));
-        page.block(&format!("![{}](../images/{})", part.title(), part.chart_file()));
+        if let Some(chart) = part.chart_file() {
+            page.block(&format!("![{}](../images/{chart})", part.title()));
+        }
         if part == Part::Sustained {
             write_sustained(&mut page, &results.sustained);
         } else {
@@ -49,6 +51,17 @@ pub(super) fn results_page(results: &Results) -> String {
     }
     write_problems(&mut page, results);
     page.finish()
+}
+
+/// Returns `docs/performance/breadth.md`, if that part has results.
+pub(super) fn breadth_page(results: &Results) -> Option<String> {
+    let versions = [Product::Etcd, Product::Valkey, Product::Baseline].map(|product| {
+        let info = results.products.get(&product)?;
+        Some(format!("{} {}", product.name(), info.version))
+    });
+    let versions: Vec<String> = versions.into_iter().flatten().collect();
+    let run = format!("{} It was compared with: {}.", describe_setup(results), versions.join(", "));
+    Some(results.breadth.as_ref()?.page(&run))
 }
 
 /// Replaces the section of a page that `cargo xtask COMMAND` generates. If the page does not exist,
@@ -113,13 +126,17 @@ fn version_of(results: &Results, product: Product) -> &str {
 }
 
 /// Describes what was measured, when and where, and whether the run was incomplete.
-fn describe_run(results: &Results) -> String {
-    let mut text = format!(
+fn describe_setup(results: &Results) -> String {
+    format!(
         "Coterie {} was measured on {}. All servers and the load generator shared one machine: {}.",
         version_of(results, Product::Coterie),
         results.date,
         results.machine
-    );
+    )
+}
+
+fn describe_run(results: &Results) -> String {
+    let mut text = describe_setup(results);
     if results.parts().count() < Part::ALL.len() || !results.errors.is_empty() {
         text += " Only a part of the comparison was measured.";
     }
@@ -163,6 +180,7 @@ fn describe_part(part: Part) -> String {
         Part::Flush => "Reads of keys in the cache of the default storage engine, while the nodes \
              flush a full memtable and while they do not. The CPU time includes the flush."
             .to_owned(),
+        Part::Breadth => "The times of all other operations are on [their own page](breadth.md).".to_owned(),
         Part::Sustained => format!(
             "Each of {CONNECTIONS} Redis connections sends {PIPELINE_DEPTH} writes of new keys at \
              a time, without a pause. The latency covers all of them. A rejected write is known to \

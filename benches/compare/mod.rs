@@ -1,11 +1,13 @@
 //! Compares Coterie with etcd and Valkey on this machine: `cargo xtask compare`.
 //!
 //! For each part, the comparison starts and loads new clusters ([`testbed`]), and then runs several
-//! rounds. In a round, the systems of each case ([`plan`]) run it one after the other. The last part
-//! is one long run on each storage engine instead ([`sustained`]). The raw [`results`] are saved as
+//! rounds. In a round, the systems of each case ([`plan`]) run it one after the other. The last two
+//! parts have their own loads: [`breadth`] times every kind of operation, and [`sustained`] is one
+//! long run on each storage engine. The raw [`results`] are saved as
 //! JSON after each part, and [`markdown`] and [`chart`] render them. `docs/performance.md` explains
 //! the method.
 
+mod breadth;
 mod chart;
 pub(crate) mod cluster;
 mod etcd;
@@ -92,6 +94,8 @@ pub(crate) struct Args {
     /// Measure nothing, and write the tables and charts from this results.json.
     #[arg(long, value_name = "FILE")]
     render: Option<PathBuf>,
+    #[command(flatten)]
+    breadth: breadth::Args,
 }
 
 impl Args {
@@ -150,6 +154,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     };
     publish(&results, &args)?;
     println!("{}", markdown::results_page(&results));
+    println!("{}", markdown::breadth_page(&results).unwrap_or_default());
     let page = if args.readme { "README.md" } else { "docs/performance/results.md" };
     eprintln!("wrote {}", args.root().join(page).display());
     let failures = results.failures();
@@ -176,6 +181,10 @@ impl<'a> Comparison<'a> {
         let mut products = BTreeSet::from([Product::Coterie]);
         for case in parts.iter().flat_map(|&part| args.cases(part)) {
             products.extend(args.systems(&case).iter().map(|system| system.product));
+        }
+        if parts.contains(&Part::Breadth) {
+            products.extend([Product::Etcd, Product::Valkey]);
+            products.extend(args.baseline.is_some().then_some(Product::Baseline));
         }
 
         let mut results = Results {
@@ -204,9 +213,12 @@ impl<'a> Comparison<'a> {
     async fn measure(mut self) -> Result<Results> {
         for part in self.parts.clone() {
             self.log(part.title());
-            if part == Part::Sustained {
-                self.measure_sustained().await?;
-            } else if let Err(error) = self.measure_cases(part).await {
+            let measured = match part {
+                Part::Breadth => self.measure_breadth().await,
+                Part::Sustained => self.measure_sustained().await,
+                _ => self.measure_cases(part).await,
+            };
+            if let Err(error) = measured {
                 self.record_error(part.title(), &error);
             }
             publish(&self.results, self.args)?;
@@ -251,6 +263,12 @@ impl<'a> Comparison<'a> {
             self.log(&format!("round {}, {}, {}: {outcome}", round + 1, case.name, system.name()));
             self.results.record(case, system, result);
         }
+    }
+
+    async fn measure_breadth(&mut self) -> Result<()> {
+        let measuring = breadth::measure(&self.args.breadth, &self.binaries, |line| self.log(line));
+        self.results.breadth = Some(measuring.await?);
+        Ok(())
     }
 
     /// Runs the sustained load on each engine. Fails only if the results cannot be written.
@@ -305,8 +323,13 @@ fn publish(results: &Results, args: &Args) -> Result<()> {
     fs::create_dir_all(&images)?;
     fs::write(pages.join("results.json"), json)?;
     fs::write(pages.join("results.md"), markdown::results_page(results))?;
+    if let Some(page) = markdown::breadth_page(results) {
+        fs::write(pages.join("breadth.md"), page)?;
+    }
     for part in results.parts() {
-        fs::write(images.join(part.chart_file()), chart::draw(results, part))?;
+        if let Some(chart) = part.chart_file() {
+            fs::write(images.join(chart), chart::draw(results, part))?;
+        }
     }
     Ok(())
 }

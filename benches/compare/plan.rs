@@ -199,7 +199,7 @@ impl System {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Part {
-    /// Writes and reads in a quorum keyspace, with quorums of 1, 2 and 3.
+    /// Writes and reads in a quorum keyspace, with quorums of 1, 2 and 3, compared with etcd at 2.
     Quorum,
     /// Writes and linearizable reads, compared with etcd.
     Operations,
@@ -215,12 +215,14 @@ pub(super) enum Part {
     Regions,
     /// Cached reads with and without a memtable flush.
     Flush,
+    /// Each kind of operation through each interface, at two sizes, compared with etcd or Valkey.
+    Breadth,
     /// Unthrottled writes of new keys, on each storage engine.
     Sustained,
 }
 
 impl Part {
-    pub(super) const ALL: [Part; 9] = [
+    pub(super) const ALL: [Part; 10] = [
         Part::Quorum,
         Part::Operations,
         Part::OneClient,
@@ -229,6 +231,7 @@ impl Part {
         Part::Redis,
         Part::Regions,
         Part::Flush,
+        Part::Breadth,
         Part::Sustained,
     ];
 
@@ -242,13 +245,14 @@ impl Part {
             Part::Redis => "Redis protocol",
             Part::Regions => "Distant replicas",
             Part::Flush => "Reads during a flush",
+            Part::Breadth => "Breadth",
             Part::Sustained => "Sustained writes",
         }
     }
 
-    /// Returns the name of the part's chart in `docs/images`.
-    pub(super) fn chart_file(self) -> &'static str {
-        match self {
+    /// Returns the name of the part's chart in `docs/images`, if it has one.
+    pub(super) fn chart_file(self) -> Option<&'static str> {
+        Some(match self {
             Part::Quorum => "performance-quorum.svg",
             Part::Operations => "performance-operations.svg",
             Part::OneClient => "performance-one-client.svg",
@@ -257,8 +261,9 @@ impl Part {
             Part::Redis => "performance-redis.svg",
             Part::Regions => "performance-regions.svg",
             Part::Flush => "performance-flush.svg",
+            Part::Breadth => return None,
             Part::Sustained => "performance-sustained.svg",
-        }
+        })
     }
 
     /// Returns the cases of this part. `rates` are the offered loads of an open loop.
@@ -281,11 +286,13 @@ impl Part {
         match self {
             Part::Quorum => {
                 let systems = [1, 2, 3].map(|quorum| System { quorum, ..QUORUM });
+                // Only a majority is comparable with etcd.
+                let peer = |system: System| if system.quorum == 2 { ETCD } else { system };
                 let writes = systems.map(|system| {
-                    write(&format!("PUT, W = {}, 64 callers", system.quorum), system, system)
+                    write(&format!("PUT, W = {}, 64 callers", system.quorum), system, peer(system))
                 });
                 let reads = systems.map(|system| {
-                    read(&format!("GET, R = {}, 64 callers", system.quorum), system, system)
+                    read(&format!("GET, R = {}, 64 callers", system.quorum), system, peer(system))
                 });
                 let [read_one, read_two, read_three] = reads;
                 let reads = [read_one, read_two.in_readme(), read_three];
@@ -294,14 +301,14 @@ impl Part {
             Part::Operations => vec![
                 write("PUT, 64 callers", STRONG, ETCD).in_readme(),
                 read("GET, 64 callers", STRONG, ETCD).in_readme(),
-                write("PUT, 64 callers, only Coterie batches", BATCHING, ETCD),
-                read("GET, 64 callers, only Coterie batches", BATCHING, ETCD),
+                write("PUT, 64 callers, only Coterie batches", BATCHING, ETCD).in_readme(),
+                read("GET, 64 callers, only Coterie batches", BATCHING, ETCD).in_readme(),
             ],
             Part::OneClient => vec![
                 write("PUT, 1 caller", STRONG, ETCD).with_callers(1),
                 read("GET, 1 caller", STRONG, ETCD).with_callers(1),
-                write("Quorum SET, 1 caller", QUORUM_RESP, MINIMAL).with_callers(1),
-                write("Database SET, 1 caller", DATABASE, MINIMAL).with_callers(1),
+                write("Quorum SET, 1 caller", QUORUM_RESP, MINIMAL).with_callers(1).in_readme(),
+                write("Database SET, 1 caller", DATABASE, MINIMAL).with_callers(1).in_readme(),
             ],
             Part::Ycsb => vec![
                 Case { read_ratio: 0.5, ..write("YCSB A (50% reads)", STRONG, ETCD) },
@@ -331,8 +338,8 @@ impl Part {
                 vec![write("50 writers", REGIONS_RESP, REGIONS_GRPC).with_callers(REDIS_CALLERS)]
             }
             Part::Flush => vec![read("Pipelined GET", FLUSHING, QUORUM_RESP).pipelined()],
-            // This part is one long run for each engine, without rounds.
-            Part::Sustained => Vec::new(),
+            // These parts have their own loads.
+            Part::Breadth | Part::Sustained => Vec::new(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::SocketAddr;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
@@ -97,26 +97,54 @@ impl Connection {
         self.buffer.strip_suffix(b"\r\n").unwrap_or_default()
     }
 
+    /// Reads `count` replies, and passes each of their strings and numbers to `visit`. Fails if one
+    /// is null or an error.
+    pub(super) async fn read_strings(
+        &mut self,
+        count: usize,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<()> {
+        for _ in 0..count {
+            let reply = self.visit_reply(&mut visit).await?;
+            ensure!(reply == Reply::Value, "the server replied {reply:?}");
+        }
+        Ok(())
+    }
+
     /// Reads a reply. Fails if it is an array that contains an error.
     pub(crate) async fn read_reply(&mut self) -> Result<Reply> {
-        match self.read_line().await? {
-            [b'+' | b':', ..] => Ok(Reply::Value),
-            [b'*', digits @ ..] => {
-                let length: usize = str::from_utf8(digits)?.parse()?;
-                for _ in 0..length {
-                    let element = Box::pin(self.read_reply()).await?;
-                    ensure!(!matches!(element, Reply::Error(_)), "the server replied {element:?}");
+        self.visit_reply(|_| {}).await
+    }
+
+    async fn visit_reply(&mut self, mut visit: impl FnMut(&[u8])) -> Result<Reply> {
+        let mut reply = None;
+        // The elements of nested arrays are read in one loop, because a call for each would be slow.
+        let mut unread: usize = 1;
+        while unread > 0 {
+            unread -= 1;
+            let item = match self.read_line().await? {
+                [b'+' | b':', text @ ..] => {
+                    visit(text);
+                    Reply::Value
                 }
-                Ok(Reply::Value)
-            }
-            b"$-1" => Ok(Reply::Null),
-            [b'$', digits @ ..] => {
-                let length: usize = str::from_utf8(digits)?.parse()?;
-                self.buffer.resize(length + b"\r\n".len(), 0);
-                self.stream.read_exact(&mut self.buffer).await?;
-                Ok(Reply::Value)
-            }
-            reply => Ok(Reply::Error(String::from_utf8_lossy(reply).into_owned())),
+                [b'*', digits @ ..] => {
+                    unread += str::from_utf8(digits)?.parse::<usize>()?;
+                    Reply::Value
+                }
+                b"$-1" => Reply::Null,
+                [b'$', digits @ ..] => {
+                    let length: usize = str::from_utf8(digits)?.parse()?;
+                    self.buffer.resize(length + b"\r\n".len(), 0);
+                    self.stream.read_exact(&mut self.buffer).await?;
+                    visit(self.bulk_string());
+                    Reply::Value
+                }
+                line => Reply::Error(String::from_utf8_lossy(line).into_owned()),
+            };
+            let is_nested_error = reply.is_some() && matches!(item, Reply::Error(_));
+            ensure!(!is_nested_error, "the server replied {item:?}");
+            reply.get_or_insert(item);
         }
+        reply.context("there is no reply")
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::compare::breadth::report::Breadth;
 use crate::compare::plan::{Case, Part, Product, System};
 use crate::compare::sustained::SustainedRun;
 
@@ -24,6 +25,7 @@ pub(super) struct Results {
     pub(super) seconds: f64,
     pub(super) products: BTreeMap<Product, ProductInfo>,
     pub(super) series: Vec<Series>,
+    pub(super) breadth: Option<Breadth>,
     pub(super) sustained: Vec<SustainedRun>,
     /// The errors that prevented a part or a sustained run from being measured.
     pub(super) errors: Vec<String>,
@@ -182,6 +184,7 @@ impl Results {
     /// Returns the parts that have results.
     pub(super) fn parts(&self) -> impl Iterator<Item = Part> {
         Part::ALL.into_iter().filter(|part| match part {
+            Part::Breadth => self.breadth.is_some(),
             Part::Sustained => !self.sustained.is_empty(),
             _ => !self.cases(*part).is_empty(),
         })
@@ -190,7 +193,8 @@ impl Results {
     /// Describes everything that makes the command fail.
     pub(super) fn failures(&self) -> Vec<String> {
         let sustained = self.sustained.iter().flat_map(SustainedRun::failures);
-        self.errors.iter().cloned().chain(sustained).collect()
+        let breadth = self.breadth.iter().flat_map(Breadth::failures);
+        self.errors.iter().cloned().chain(breadth).chain(sustained).collect()
     }
 
     /// Returns the cases of a part, in the order in which they ran.

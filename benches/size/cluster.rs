@@ -188,7 +188,7 @@ impl OperatedCluster {
     }
 
     /// Adds a node to the ring. Returns how long it took to fill it.
-    pub(super) async fn join(&mut self) -> Result<Duration> {
+    pub(crate) async fn join(&mut self) -> Result<Duration> {
         let new = self.start_spare().await?;
         self.fill(&new, &["cluster", "join", &new]).await
     }

@@ -338,6 +338,9 @@ fn bench_removes_its_data_unless_keyspace_is_given() {
     assert_eq!((keyspace_names(&node.grpc_clients()), rows()), (vec!["default".to_owned()], 0));
     load(&["-k", "default"]);
     assert_eq!(rows(), 20);
+    assert_eq!(run_coterie_cli(node, &["keyspace", "create", "s", "--mode=strong"]).0, 0);
+    load(&["-k", "s", "--client", "rust"]);
+    assert_eq!(run_coterie_cli(node, &["scan", "-k", "s", "--keys-only"]).1.lines().count(), 20);
 }
 
 #[test]

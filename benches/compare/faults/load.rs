@@ -64,7 +64,8 @@ impl LoadClient {
         let keyspace = client.keyspace(system.keyspace.name());
         let mut shards = Vec::new();
         if system == STRONG {
-            shards = find_shards(servers[0], system.keyspace, (0..KEYS).map(format_key)).await?;
+            shards =
+                find_shards(servers[0], system.keyspace.name(), (0..KEYS).map(format_key)).await?;
         }
         Ok(LoadClient::Coterie { keyspace, shards: shards.into() })
     }

@@ -192,7 +192,7 @@ impl Subject<'_> {
         }
         let victim = servers[0];
         for key in (0..SAMPLED_KEYS).map(format_key) {
-            if find_leader(victim, self.system.keyspace, &key).await? == victim {
+            if find_leader(victim, self.system.keyspace.name(), &key).await? == victim {
                 return Ok(());
             }
         }

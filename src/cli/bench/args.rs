@@ -14,7 +14,8 @@ use indicatif::ProgressBar;
 use crate::cli::bench::grpc::{ClusterTarget, RequestOptions};
 use crate::cli::bench::report::BenchReport;
 use crate::cli::bench::run as run_load;
-use crate::cli::bench::{BenchMonitor, BenchPlan, StopCondition};
+use crate::cli::bench::rust_client::RustClientTarget;
+use crate::cli::bench::{BenchMonitor, BenchPlan, BenchTarget, StopCondition};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, Result};
@@ -79,6 +80,10 @@ pub(crate) struct BenchArgs {
     replication: ReplicationArgs,
     #[command(flatten)]
     request_options: RequestOptions,
+    /// Send one gRPC call per operation to any node, or use the Rust client, which routes requests
+    /// to leaders and combines them.
+    #[arg(long, value_enum, default_value_t = ClientArg::Grpc)]
+    client: ClientArg,
     /// Number of load generator threads [default: one per core].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     threads: Option<u16>,
@@ -92,6 +97,12 @@ enum OperationArg {
     Put,
     Get,
     Mixed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ClientArg {
+    Grpc,
+    Rust,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -167,9 +178,10 @@ pub(crate) fn run(args: BenchArgs, nodes: &[String], timeout: Option<Duration>) 
     let report = runtime.block_on(async {
         match request_options.keyspace.is_empty() {
             true => {
-                run_in_temporary_keyspace(&plan, nodes, args.replication.n, request_options).await
+                let n = args.replication.n;
+                run_in_temporary_keyspace(&plan, nodes, n, args.client, request_options).await
             }
-            false => run_in_keyspace(&plan, nodes, request_options).await,
+            false => run_in_keyspace(&plan, nodes, args.client, request_options).await,
         }
     })?;
     print_result(serde_json::json!(report), report.to_text())?;
@@ -186,6 +198,7 @@ async fn run_in_temporary_keyspace(
     plan: &BenchPlan,
     nodes: &[String],
     replication_factor: Option<u32>,
+    client: ClientArg,
     request_options: RequestOptions,
 ) -> Result<BenchReport> {
     let cluster = ClusterEndpoints::new(nodes, None)?;
@@ -202,9 +215,8 @@ async fn run_in_temporary_keyspace(
         let hint = "use --keyspace to select an existing keyspace";
         Failure::new(exit, format!("cannot create a temporary keyspace: {message}; {hint}"))
     })?;
-    let report =
-        run_in_keyspace(plan, nodes, RequestOptions { keyspace: name.clone(), ..request_options })
-            .await;
+    let request_options = RequestOptions { keyspace: name.clone(), ..request_options };
+    let report = run_in_keyspace(plan, nodes, client, request_options).await;
     let purge = v1::DropKeyspaceRequest { name: name.clone(), purge: true };
     if let Err(error) = cluster.call(purge).await {
         let prefix = format!("note: cannot drop temporary keyspace {name}");
@@ -213,21 +225,38 @@ async fn run_in_temporary_keyspace(
     report
 }
 
-/// Runs the benchmark and updates the progress bar. A stop signal, such as Ctrl-C, ends the
-/// benchmark early. The report then covers only the operations completed so far.
+/// Connects with the selected client, and runs the benchmark.
 async fn run_in_keyspace(
     plan: &BenchPlan,
     nodes: &[String],
+    client: ClientArg,
     request_options: RequestOptions,
 ) -> Result<BenchReport> {
-    let mut signals = StopSignals::new()?;
+    let signals = StopSignals::new()?;
+    if client == ClientArg::Rust {
+        let cluster = ClusterEndpoints::new(nodes, request_options.timeout)?;
+        // Report unreachable nodes at once. Each operation would retry until its timeout.
+        cluster.call(v1::ListKeyspacesRequest::default()).await?;
+        let target = RustClientTarget::new(&cluster.failover_client().await?, request_options);
+        return run_with_progress(plan, &target, signals).await;
+    }
     let cluster = ClusterTarget::connect(nodes, request_options).await;
     let cluster =
         cluster.map_err(|error| Failure::new(CliExitCode::Unavailable, error.to_string()))?;
+    run_with_progress(plan, &cluster, signals).await
+}
+
+/// Runs the benchmark and updates the progress bar. A stop signal, such as Ctrl-C, ends the
+/// benchmark early. The report then covers only the operations completed so far.
+async fn run_with_progress(
+    plan: &BenchPlan,
+    target: &impl BenchTarget,
+    mut signals: StopSignals,
+) -> Result<BenchReport> {
     let monitor = Arc::new(BenchMonitor::default());
     let progress = output::new_progress_bar("{prefix:>9} {elapsed} {msg}");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
-    let running = run_load(plan, &cluster, &monitor);
+    let running = run_load(plan, target, &monitor);
     tokio::pin!(running);
     loop {
         tokio::select! { biased;

@@ -30,7 +30,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Number of bytes by which the shared buffer of random data is longer than one value. Each written
 /// value is a slice of that buffer. The slice starts at a random offset below this number, so that
 /// values differ.
-const MAX_VALUE_OFFSET: usize = 4096;
+pub(super) const MAX_VALUE_OFFSET: usize = 4096;
 /// The number of keys for which [`WrittenKeys`] has a bit. They take 2 MiB.
 const MAX_TRACKED_KEYS: u64 = 1 << 24;
 
@@ -57,27 +57,27 @@ pub struct RequestOptions {
     #[arg(help = "Use this quorum or strong keyspace, and keep the written data [default: a \
                   temporary keyspace]")]
     pub keyspace: String,
-    /// Number of connections to each node.
+    /// Number of connections to each node, with --client grpc.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024).map(usize::from))]
     pub connections: usize,
 }
 
 /// A bitmap of the keys whose writes were acknowledged. Only these keys can be missing.
-struct WrittenKeys(Vec<AtomicU64>);
+pub(super) struct WrittenKeys(Vec<AtomicU64>);
 
 impl WrittenKeys {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         WrittenKeys((0..MAX_TRACKED_KEYS / 64).map(|_| AtomicU64::new(0)).collect())
     }
 
-    fn insert(&self, key: u64) {
+    pub(super) fn insert(&self, key: u64) {
         if let Some(word) = self.0.get((key / 64) as usize) {
             word.fetch_or(1 << (key % 64), Ordering::Release);
         }
     }
 
-    fn contains(&self, key: u64) -> bool {
+    pub(super) fn contains(&self, key: u64) -> bool {
         let word = self.0.get((key / 64) as usize);
         word.is_some_and(|word| word.load(Ordering::Acquire) & (1 << (key % 64)) != 0)
     }
@@ -150,7 +150,7 @@ async fn connect_to_node(
 }
 
 /// Returns incompressible bytes that are not valid UTF-8.
-fn random_bytes(count: usize) -> Bytes {
+pub(super) fn random_bytes(count: usize) -> Bytes {
     const SEED: u64 = 0x00c0_7e71_e000_0001;
     let mut bytes = vec![0; count];
     StdRng::seed_from_u64(SEED).fill_bytes(&mut bytes);
@@ -278,7 +278,7 @@ impl ClusterBenchClient {
 }
 
 /// Formats a key number as a 16-byte key.
-fn format_key(key: u64) -> String {
+pub(super) fn format_key(key: u64) -> String {
     format!("key-{key:012}")
 }
 

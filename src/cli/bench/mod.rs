@@ -12,6 +12,7 @@ pub(crate) mod args;
 mod driver;
 pub mod grpc;
 pub mod report;
+mod rust_client;
 
 use std::future::Future;
 use std::sync::atomic::AtomicU64;
