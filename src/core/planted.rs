@@ -111,6 +111,8 @@ pub enum PlantedBug {
     CursorSurvivesCorruption,
     /// Bug: a cursor covers a partition without a full comparison.
     CoveredWithoutComparison,
+    /// Bug: a node reports the digest of an empty partition for one that has rows.
+    OccupiedPartitionTakenForEmpty,
     /// Bug: a node's rounds count toward floors together with those from before it lost rows.
     LossKeepsSyncReports,
     /// Bug: a node that has lost rows accepts old ones while its earlier reports still count.
@@ -175,6 +177,10 @@ pub enum PlantedBug {
     RunSurvivesWrite,
     /// Bug: a scan caches a run although a key in it was written during the scan.
     RunIgnoresConcurrentWrite,
+    /// Bug: a flush does not update the key index, so listings miss its rows.
+    KeyIndexMissesFlush,
+    /// Bug: a count decides on a CRDT key without its values, although its replicas disagree.
+    CountMergesWithoutValues,
     /// Bug: a range delete in one shard first lists its keys, and deletes only up to the last of
     /// them. It can then delete half of a transaction that commits in between.
     RangeDeleteEndsAtListedKey,
@@ -195,10 +201,20 @@ pub enum PlantedBug {
     OffsetPrunedEarly,
     /// Bug: a replica applies a delta although it lacks earlier updates of the record.
     DeltaAppliedAcrossGap,
+    /// Bug: an excerpt of a record does not show which generations the omitted fields have.
+    ExcerptOmitsGenerations,
+    /// Bug: a read of selected fields continues although its replicas have different rows.
+    ExcerptsNotCompared,
     /// Bug: an owner applies the other updates of a batch although one of them fails.
     BatchPartlyRejected,
     /// Bug: a last-write-wins batch gets a version without regard to the versions of its keys.
     BatchSkipsVersionFetch,
+    /// Bug: a replica reports the rank of the last row of a write as that of all its rows.
+    ChunkRankedByLastRow,
+    /// Bug: the writes of a chunk whose outcome is unknown run again with new versions.
+    FailedChunkGetsNewVersions,
+    /// Bug: a read of several keys returns those that a prepared transaction has locked.
+    ChunkReadIgnoresLocks,
     /// Bug: during a move, an owner that gives up the partition may be the first to store a batch.
     DepartingOwnerStoresBatchFirst,
     /// Bug: a coordinator keeps choosing a replica whose requests are overdue.
@@ -333,6 +349,10 @@ pub enum PlantedBug {
     ReadIndexWithoutOwnTerm,
     /// Bug: a leader serves reads without confirming its leadership with a quorum.
     ReadIndexWithoutQuorum,
+    /// Bug: a leader accepts the witness of a follower that is in another term.
+    WitnessOfAnyTerm,
+    /// Bug: one witness confirms a read in a group of any size.
+    WitnessWithoutQuorum,
     /// Bug: a vote is sent before it is durable.
     VoteBeforeSync,
     /// Bug: entries are acknowledged before they are durable.
@@ -540,6 +560,8 @@ pub enum PlantedBug {
     PositionSurvivesRollback,
     /// Bug: a watch keeps its position in the log of a node that its snapshot failed to list.
     SnapshotKeepsUnlistedPosition,
+    /// Bug: a node omits its rows from a watch's snapshot although their digest differs.
+    SnapshotOmitsDifferentRows,
     /// Bug: a Raft snapshot omits the elements of collections.
     ElementsNotInSnapshot,
     /// Bug: a stream forgets its last ID when all of its entries are trimmed.

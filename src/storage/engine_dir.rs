@@ -400,6 +400,8 @@ fn open_engine(
     kind: EngineKind,
     options: &StorageOptions,
 ) -> Result<Arc<dyn Engine>, EngineError> {
+    let engine_cache_bytes = options.engine_cache_bytes - options.key_index_bytes();
+    let options = &StorageOptions { engine_cache_bytes, ..*options };
     Ok(match kind {
         EngineKind::Sled => Arc::new(SledEngine::open(path, options.engine_cache_bytes)?),
         EngineKind::Lsm => Arc::new(LsmEngine::open(path, options)?),

@@ -21,10 +21,17 @@ pub struct StorageOptions {
     pub engine: Option<EngineKind>,
     /// Whether to rewrite the engine's files at startup if much of their space is unused.
     pub compact_engine: bool,
-    /// The size of the engine's cache.
+    /// The size of the engine's caches, including the store's key index.
     pub engine_cache_bytes: u64,
     /// Writes are rejected when free disk space falls below this size.
     pub disk_reserve_bytes: u64,
+}
+
+impl StorageOptions {
+    /// Returns the part of `engine_cache_bytes` that the key index gets.
+    pub(crate) fn key_index_bytes(&self) -> u64 {
+        self.engine_cache_bytes / 8
+    }
 }
 
 impl Default for StorageOptions {

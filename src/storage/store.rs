@@ -38,8 +38,11 @@
 
 mod due_index;
 mod flush;
+mod indexed_engine;
 mod key_bounds;
+mod key_index;
 mod losses;
+mod occupied;
 mod reap;
 mod reap_schedule;
 mod reclaim;
@@ -64,7 +67,9 @@ pub use self::due_index::{DueCursor, DueProgress, due_index_location, due_index_
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;
+use self::indexed_engine::IndexedEngine;
 use self::key_bounds::KeyBounds;
+use self::key_index::KeyIndex;
 use self::losses::Losses;
 pub use self::reap::ReapProgress;
 pub use self::reap_schedule::TombstoneSummary;
@@ -72,6 +77,7 @@ use self::run_cache::RunCache;
 use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, ReadBytes, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
+use crate::options::StorageOptions;
 use crate::record_codec::{self, CorruptRecord};
 
 /// An error returned by a [`Store`].
@@ -123,14 +129,26 @@ pub struct Store {
     corrupt_rows: AtomicU64,
     losses: Losses,
     runs: RunCache,
+    index: Arc<KeyIndex>,
     /// The [reap floor](coterie_core::cluster::reaping) of each partition.
     floors: RwLock<BTreeMap<KeyspacePartition, ReapFloor>>,
 }
 
 impl Store {
+    /// Calls [`Store::with_options`] with the default options.
+    pub fn new(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
+        Store::with_options(engine, &StorageOptions::default())
+    }
+
     /// Creates a store with empty memtables on top of `engine`. The caller must replay the WAL into
     /// it next.
-    pub fn new(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
+    pub fn with_options(
+        engine: Arc<dyn Engine>,
+        options: &StorageOptions,
+    ) -> Result<Self, StoreError> {
+        let max_index_bytes = usize::try_from(options.key_index_bytes()).unwrap_or(usize::MAX);
+        let index = Arc::new(KeyIndex::new(engine.keyspaces(), max_index_bytes));
+        let engine: Arc<dyn Engine> = Arc::new(IndexedEngine { engine, index: Arc::clone(&index) });
         let watermark = flush::load_watermark(&*engine)?;
         let tables = Memtables {
             active: Arc::new(Memtable::new(watermark)),
@@ -149,6 +167,7 @@ impl Store {
             flushed_bytes: AtomicUsize::new(0),
             corrupt_rows: AtomicU64::new(0),
             runs: RunCache::default(),
+            index,
             floors: RwLock::default(),
         })
     }

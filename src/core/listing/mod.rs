@@ -24,6 +24,9 @@ pub use self::run_set::{Run, RunSet};
 /// The maximum number of rows that a client may request per page.
 pub const MAX_LIST_ROWS: u32 = 1000;
 
+/// The maximum number of rows in a page without values that a node uses itself, as in a count.
+pub const MAX_KEY_PAGE_ROWS: u32 = 8192;
+
 /// The default number of rows per page.
 pub const DEFAULT_LIST_ROWS: u32 = 100;
 

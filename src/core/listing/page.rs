@@ -16,7 +16,7 @@ pub struct ListRange {
     pub direction: Direction,
     /// The maximum number of rows in the page, including tombstones.
     pub max_rows: u32,
-    /// The page ends once its rows reach this size, including values that `keys_only` omits.
+    /// The page ends once its rows reach this size.
     pub max_bytes: u32,
     /// Whether to replace each value with an empty one.
     pub keys_only: bool,

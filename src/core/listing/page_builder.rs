@@ -114,9 +114,13 @@ impl<T> PageBuilder<T> {
             Some(reached) => SourceState::Partial { reached, reads },
             None => SourceState::Exhausted,
         };
-        for (key, row) in page.rows {
-            self.candidate_bytes += key.as_bytes().len() + (self.row_bytes)(&row);
-            self.candidates.insert(key, row);
+        let row_bytes = |(key, row): &(Key, T)| key.as_bytes().len() + (self.row_bytes)(row);
+        self.candidate_bytes += page.rows.iter().map(row_bytes).sum::<usize>();
+        if self.candidates.is_empty() {
+            // Unlike insertions, this takes linear time.
+            self.candidates = BTreeMap::from_iter(page.rows);
+        } else {
+            self.candidates.extend(page.rows);
         }
         self.discard_excess_candidates();
     }

@@ -430,25 +430,28 @@ fn merge_pages(
 ) -> MergedPage {
     let complete_up_to = last_key_covered_by_all_pages(&pages, direction);
     let is_complete = |key: &Key| direction.is_within(key, complete_up_to.as_ref());
-    // Maps each key to its merged record and the number of replicas that agree on it.
-    let mut newest = BTreeMap::<Key, (RowData, u32)>::new();
-    let rows = pages.into_iter().flat_map(|page| page.rows);
-    for (key, record) in rows.filter(|(key, _)| is_complete(key)) {
-        match newest.get_mut(&key) {
-            None => drop(newest.insert(key, (record, 1))),
-            Some((merged, agreeing)) if record == *merged => *agreeing += 1,
-            Some((merged, agreeing)) => {
-                // The replicas disagree. Resetting the count keeps it below `copies`,
-                // which marks the key as stale.
-                *agreeing = 0;
-                *merged = merge_records(strategy, merged.clone(), record);
+    let mut all: Vec<_> = pages.into_iter().flat_map(|page| page.rows).collect();
+    all.retain(|(key, _)| is_complete(key));
+    // The pages are already in order, so the stable sort only merges them.
+    all.sort_by(|(left, _), (right, _)| direction.compare(left, right));
+    let mut rows = Vec::with_capacity(all.len() / copies.max(1) as usize);
+    let mut stale = BTreeSet::new();
+    let mut all = all.into_iter().peekable();
+    while let Some((key, mut merged)) = all.next() {
+        let mut agreeing = 1;
+        while let Some((_, record)) = all.next_if(|(other, _)| *other == key) {
+            if record == merged {
+                agreeing += 1;
+            } else {
+                stale.insert(key.clone());
+                merged = merge_records(strategy, merged, record);
             }
         }
+        if agreeing < copies {
+            stale.insert(key.clone());
+        }
+        rows.push((key, merged));
     }
-    let is_stale = |(_, (_, agreeing)): &(&Key, &(RowData, u32))| *agreeing < copies;
-    let stale = newest.iter().filter(is_stale).map(|(key, _)| key.clone()).collect();
-    let rows =
-        direction.iterate(newest.into_iter()).map(|(key, (record, _))| (key, record)).collect();
     MergedPage { rows, complete_up_to, stale, cost: DeadRowCost::default() }
 }
 

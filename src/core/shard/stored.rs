@@ -38,7 +38,8 @@ pub struct StoredValue {
 // different layout.
 codec_structs! { StoredValue { created, modified, value, kind, expires_at } }
 
-const CREATED_REVISION_BYTES: usize = 8;
+/// The length of the metadata that precedes the user's bytes in a record's value.
+pub const CREATED_REVISION_BYTES: usize = 8;
 
 // The bits of the stored creation revision that hold the kind. `Revision::next` keeps revisions
 // below them.

@@ -25,7 +25,7 @@ use crate::launch::startup_wait::wait_until_caught_up;
 use crate::quorum::anti_entropy::AntiEntropy;
 use crate::quorum::rebalance::Rebalancer;
 use crate::quorum::tombstone_gc::TombstoneGc;
-use crate::quorum::{cleanup, run_scan};
+use crate::quorum::{cleanup, list_warmup};
 use crate::raft::client::GroupClient;
 use crate::raft::events::DriverEvent;
 use crate::replica::committer::CommitListener;
@@ -135,7 +135,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     workers.spawn_restartable("peer_pings", &groups.client, detect_silent_peers);
     workers.spawn("disk_monitor", monitor_disk(Arc::clone(dispatcher)));
     workers.spawn_restartable("load_gossip", dispatcher, run_load_gossip);
-    workers.spawn("tombstone_runs", run_scan::run(Arc::clone(ownership)));
+    workers.spawn("list_warmup", list_warmup::run(Arc::clone(ownership)));
     if let Some(tracer) = local.tracer.clone() {
         let members = Arc::clone(&attached.members);
         workers.spawn_graceful("trace_export", |stop| export_traces(tracer, members, stop));

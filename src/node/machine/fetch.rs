@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coterie_core::collection::ValueKind;
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
@@ -167,11 +166,15 @@ fn read_for_client(
         ReadTarget::Key(key) | ReadTarget::Set(key, _) | ReadTarget::Hash(key, _) => {
             store.read_monotonic(location, key)?
         }
-        ReadTarget::Range(_) => None,
+        ReadTarget::Keys(_) | ReadTarget::Range(_) => None,
     };
     let record = values.track_group_record(group, record)?;
     let page = match &mut read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
+        ReadTarget::Keys(keys) => {
+            keys.fetch(store, group);
+            ListPage { rows: Vec::new(), reached: None }
+        }
         ReadTarget::Set(_, id) => read_member_rows(store, group, *id, record.as_ref())?,
         ReadTarget::Hash(_, hash) => hash.read_rows(store, group, record.as_ref())?,
         ReadTarget::Range(range) => read_page(store, location, range)?,
@@ -180,7 +183,7 @@ fn read_for_client(
         ReadTarget::Set(..) | ReadTarget::Hash(..) => {
             values.reserve(page.rows.iter().map(|(key, record)| cost_bytes(key, record)).sum())?
         }
-        ReadTarget::Key(_) | ReadTarget::Range(_) => None,
+        ReadTarget::Key(_) | ReadTarget::Keys(_) | ReadTarget::Range(_) => None,
     };
     Ok(FetchedRead { record, page, reservation })
 }
@@ -364,33 +367,36 @@ impl FetchTracker {
 /// Reads one page of a list request from the store.
 fn read_page(
     store: &Store,
-    partition_key: KeyspacePartition,
+    location: KeyspacePartition,
     range: &ListRange,
 ) -> Result<ListPage, StoreError> {
-    // Read the values even for a keys-only request, because in a strong keyspace the stored values
-    // also hold each row's metadata.
-    let bounded = ListRange {
-        max_rows: range.max_rows.min(MAX_PAGE_ROWS),
-        max_bytes: range.max_bytes.min(MAX_PAGE_BYTES),
-        keys_only: false,
-        ..range.clone()
-    };
-    let mut page = store.list_monotonic(partition_key, &bounded)?;
-    // The last row may exceed the size limit, and a keys-only request reserves no memory for it.
-    // Keep only its metadata, because the page may have to wait in the driver's inbox.
-    if range.keys_only
-        && let Some((_, record)) = page.rows.last_mut()
-        && let Ok(mut stored) = StoredValue::from_record(record)
-        && stored.kind != ValueKind::Collection
-    {
-        stored.value = stored.value.map(|_| Bytes::new());
-        record.value = stored.to_record().value;
+    let max_bytes = range.max_bytes.min(MAX_PAGE_BYTES);
+    let bounded =
+        ListRange { max_rows: range.max_rows.min(MAX_PAGE_ROWS), max_bytes, ..range.clone() };
+    let mut page = store.list_shard_values(location, &bounded)?;
+    if !range.keys_only {
+        return Ok(page);
+    }
+    // A listing without values still reports the type and the length from a collection's header. If
+    // the row has changed in the meantime, the overlay replaces it.
+    let mut header_bytes = 0;
+    for (index, (key, record)) in page.rows.iter_mut().enumerate() {
+        if StoredValue::from_record(record).is_ok_and(|it| it.kind == ValueKind::Collection)
+            && let Some(whole) = store.read_monotonic(location, key)?
+        {
+            header_bytes += whole.value_len();
+            *record = whole;
+            if header_bytes >= max_bytes as usize {
+                page.reached = Some(key.clone());
+                page.rows.truncate(index + 1);
+                break;
+            }
+        }
     }
     Ok(page)
 }
 
-/// Maximum number of rows per page of a list request. Reading this many rows takes about one
-/// millisecond.
-const MAX_PAGE_ROWS: u32 = 256;
-
-const MAX_PAGE_BYTES: u32 = 64 << 10;
+/// The limits on a page of a list request. The driver merges the page with the overlay, and its
+/// other groups wait in the meantime.
+const MAX_PAGE_ROWS: u32 = 4096;
+const MAX_PAGE_BYTES: u32 = 256 << 10;

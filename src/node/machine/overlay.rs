@@ -14,7 +14,7 @@ use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::applied_state::AppliedState;
-use coterie_core::shard::range_delete::RangeBatch;
+use coterie_core::shard::range_delete::{BatchSize, RangeBatch};
 use coterie_core::shard::row_source::RowSource;
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Revision, Row, RowData};
@@ -107,15 +107,10 @@ impl RowOverlay {
         stored: ListPage,
         applied: &AppliedState,
     ) -> Result<GroupResponse, StoredValueError> {
-        let ListPage { rows, reached: last_key } = stored;
-        let mut rows: BTreeMap<Key, RowData> = rows.into_iter().collect();
-        let direction = range.direction;
-        let newer = self.rows_in(keyspace, &range.keys);
-        let newer = newer.filter(|(key, _)| direction.is_within(key, last_key.as_ref()));
-        rows.extend(newer.map(|(key, record)| (key.clone(), record.clone())));
-        let mut page = ListPage { rows: Vec::new(), reached: last_key };
+        let ListPage { rows, reached } = self.merge_into_page(keyspace, range, stored);
+        let mut page = ListPage { rows: Vec::with_capacity(rows.len()), reached };
         let mut kinds = BTreeMap::new();
-        for (key, record) in direction.iterate(rows.into_iter()) {
+        for (key, record) in rows {
             let stored = StoredValue::from_record(&record)?;
             if stored.is_live_at(applied.time_ms) {
                 if stored.kind != ValueKind::String {
@@ -131,6 +126,27 @@ impl RowOverlay {
             }
         }
         Ok(GroupResponse::Listed { page, kinds })
+    }
+
+    /// Adds the overlay's rows up to the end of `page`. They replace the stored rows of their keys.
+    fn merge_into_page(
+        &self,
+        keyspace: KeyspaceId,
+        range: &ListRange,
+        mut page: ListPage,
+    ) -> ListPage {
+        let direction = range.direction;
+        let newer = direction.iterate(self.rows_in(keyspace, &range.keys));
+        let newer = newer.take_while(|(key, _)| direction.is_within(key, page.reached.as_ref()));
+        let mut rows: Vec<_> = newer.map(|(key, record)| (key.clone(), record.clone())).collect();
+        if !rows.is_empty() {
+            rows.append(&mut page.rows);
+            // The sort is stable, so the overlay's row of a key is the first, which is kept.
+            rows.sort_by(|(left, _), (right, _)| direction.compare(left, right));
+            rows.dedup_by(|(left, _), (right, _)| left == right);
+            page.rows = rows;
+        }
+        page
     }
 
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&RowData> {
@@ -204,8 +220,13 @@ impl RowSource for GroupRows<'_> {
         Ok(record.as_ref().map(StoredValue::from_record).transpose()?)
     }
 
-    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange) -> Result<RangeBatch, GroupError> {
-        let fetched = self.fetches.fetched_range().filter(|fetched| fetched.keys == *keys);
+    fn range_batch(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &KeyRange,
+        size: BatchSize,
+    ) -> Result<RangeBatch, GroupError> {
+        let fetched = self.fetches.fetched_range().filter(|it| it.keys == *keys && it.size == size);
         let batch = fetched.ok_or(GroupError::NeedsPrefetch)?.batch.clone();
         batch.map_err(|key| GroupError::Corrupt { keyspace, key })
     }

@@ -6,7 +6,7 @@
 //! * Moving partitions: [`transfers`] and [`refill`] receive them by [`copying`] the rows that
 //!   [`scans`] serves. [`rebalance`] drives the moves, and [`cleanup`] drops the old copies.
 //! * [`tombstone_gc`] removes the tombstones that all owners have received. Until then, listings
-//!   skip the runs that [`run_scan`] finds.
+//!   skip the runs that [`list_warmup`] finds.
 //!
 //! # The coordinator
 //!
@@ -25,6 +25,7 @@ mod batch;
 pub(crate) mod cleanup;
 mod copy_window;
 pub(crate) mod copying;
+mod crdt_read;
 mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;
@@ -34,13 +35,13 @@ pub(crate) mod feed;
 pub(crate) mod hints;
 mod key_request;
 pub(crate) mod list_stats;
+pub(crate) mod list_warmup;
 pub(crate) mod lists;
 mod old_rows;
 mod read;
 pub(crate) mod rebalance;
 pub(crate) mod refill;
 pub(crate) mod rule;
-pub(crate) mod run_scan;
 pub(crate) mod scans;
 pub(crate) mod tombstone_gc;
 pub(crate) mod transfers;

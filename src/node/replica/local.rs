@@ -200,7 +200,7 @@ fn recover(
 ) -> Result<RecoveredState, StartError> {
     let NodeResources { env, files, .. } = resources;
     let archive = open_log_archive(config, files, &**env)?;
-    let mut replay = RowReplay::new(resources, identity)?;
+    let mut replay = RowReplay::new(&config.storage, resources, identity)?;
     let mut replayed = replay_wal(config, resources, identity, &mut replay, &archive);
     let mut loss = None;
     if let Err(error @ WalError::Corrupt { .. }) = &replayed {
@@ -211,7 +211,7 @@ fn recover(
             "{error}; its intact records were kept; a shard without another intact replica may \
              have lost its latest writes"
         ));
-        replay = RowReplay::new(resources, identity)?;
+        replay = RowReplay::new(&config.storage, resources, identity)?;
         replayed = replay_wal(config, resources, identity, &mut replay, &archive);
     }
     let ReplayedWal { wal, mut group_logs, first_lsn } =

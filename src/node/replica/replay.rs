@@ -6,6 +6,7 @@ use coterie_core::ring::Ring;
 use coterie_core::types::{
     KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, Timestamp,
 };
+use coterie_storage::StorageOptions;
 use coterie_storage::encryption::EncryptedEngine;
 use coterie_storage::engine::Engine;
 use coterie_storage::files::Files;
@@ -40,10 +41,11 @@ pub(super) struct RowReplay {
 
 impl RowReplay {
     pub(super) fn new(
+        options: &StorageOptions,
         resources: &NodeResources,
         identity: &NodeIdentity,
     ) -> Result<RowReplay, StartError> {
-        let store = open_store(resources)
+        let store = open_store(options, resources)
             .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
         let ring = (identity.cluster.as_ref())
             .map(|cluster| Ring::new(cluster.partitions, cluster.replication.factor, &[]))
@@ -105,12 +107,12 @@ impl RowReplay {
     }
 }
 
-fn open_store(resources: &NodeResources) -> Result<Store, StoreError> {
+fn open_store(options: &StorageOptions, resources: &NodeResources) -> Result<Store, StoreError> {
     let mut engine = Arc::clone(&resources.engine);
     if let Some(cipher) = resources.files.cipher().cloned() {
         engine = Arc::new(EncryptedEngine { engine, cipher });
     }
-    let store = Store::new(engine)?;
+    let store = Store::with_options(engine, options)?;
     for keyspace in [KeyspaceId::DEFAULT, KeyspaceId::GROUP] {
         store.create_keyspace(keyspace)?;
     }

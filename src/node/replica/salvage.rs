@@ -180,7 +180,7 @@ pub(super) fn salvage_wal(
 ) -> Result<(), StartError> {
     let failed = |error: &dyn Error| StartError::new("cannot salvage the write-ahead log", error);
     let files = &resources.files;
-    let replay = RowReplay::new(resources, identity)?;
+    let replay = RowReplay::new(&config.storage, resources, identity)?;
     let mut salvage = WalSalvage {
         groups: groups_with_state_rows(&replay.store).map_err(|error| failed(&error))?,
         replay,

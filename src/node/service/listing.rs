@@ -15,8 +15,11 @@ use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, Direction, ListMode, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
+    DEFAULT_LIST_ROWS, Direction, ListMode, ListRange, MAX_KEY_PAGE_ROWS, MAX_LIST_PAGE_BYTES,
+    MAX_LIST_ROWS, Page,
 };
+use coterie_core::plant;
+use coterie_core::quorum::listing::MergedPage;
 use coterie_core::types::{
     Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, RowData, Version,
 };
@@ -38,6 +41,18 @@ use crate::telemetry::OperationKind;
 
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
+
+/// The memory that a row without a value takes while its copies are merged.
+const ROW_MEMORY_BYTES: usize = 512;
+
+/// What the caller of a keys-only listing needs to know about each key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyDetail {
+    /// Only its version and its expiry.
+    Version,
+    /// Also its kind and its siblings, which a CRDT row has in its value.
+    Kind,
+}
 
 /// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -168,9 +183,33 @@ impl ListingService {
         request: ListRequest,
         options: RequestOptions,
     ) -> Result<KeyPage, RequestError> {
+        self.serve(request, options, MAX_LIST_ROWS).await
+    }
+
+    /// Like [`ListingService::list_keys`], but without values, and with a limit of up to
+    /// [`MAX_KEY_PAGE_ROWS`].
+    ///
+    /// # Errors
+    /// As for [`ListingService::list_keys`].
+    pub async fn list_many_keys(
+        &self,
+        request: ListRequest,
+        options: RequestOptions,
+    ) -> Result<KeyPage, RequestError> {
+        self.serve(ListRequest { keys_only: true, ..request }, options, MAX_KEY_PAGE_ROWS).await
+    }
+
+    async fn serve(
+        &self,
+        request: ListRequest,
+        options: RequestOptions,
+        max_limit: u32,
+    ) -> Result<KeyPage, RequestError> {
         let scope = Scope::Range { bounds: &request.bounds, access: DataAccess::READ };
         let described = DataRequest { operation: OperationKind::List, options: &options, scope };
-        self.requests.serve(&described, |admitted| self.list_page(admitted, &request)).await
+        self.requests
+            .serve(&described, |admitted| self.list_page(admitted, &request, max_limit))
+            .await
     }
 
     /// Validates a list request and builds one page of the response.
@@ -178,8 +217,10 @@ impl ListingService {
         &self,
         admitted: Admitted<'_>,
         request: &ListRequest,
+        max_limit: u32,
     ) -> Result<KeyPage, RequestError> {
-        let limit = check_row_limit(request)?;
+        let limit = check_row_limit(request, max_limit)?;
+        let detail = if request.count_only { KeyDetail::Version } else { KeyDetail::Kind };
         let context = RangeContext::new(admitted, &request.bounds)?;
         let keyspace = context.admitted.keyspace.keyspace_id();
         let direction = if request.reverse { Direction::Reverse } else { Direction::Forward };
@@ -193,11 +234,11 @@ impl ListingService {
             let range = ListRange {
                 keys: unread.clone(),
                 direction,
-                max_rows: (limit - response.count).min(MAX_LIST_ROWS.into()) as u32,
+                max_rows: (limit - response.count).min(MAX_KEY_PAGE_ROWS.into()) as u32,
                 max_bytes: MAX_LIST_PAGE_BYTES,
                 keys_only: request.keys_only || request.count_only,
             };
-            let page = match self.read_page(&context, range).await {
+            let page = match self.merge_sources(&context, range, detail).await {
                 Ok(page) => page,
                 Err(_) if response.cursor.is_some() => return Ok(response),
                 Err(error) => return Err(error),
@@ -219,14 +260,23 @@ impl ListingService {
         }
     }
 
-    /// Returns the first page of the keys in `range` that have a value.
-    ///
-    /// Once every partition has been read, the page ends early, without an error, if the soft
-    /// deadline passes or a further read fails.
+    /// Returns the first page of the keys in `range` that have a value. The rows of a keys-only
+    /// page may lack their kind and their siblings.
     pub(super) async fn read_page(
         &self,
         context: &RangeContext<'_>,
         range: ListRange,
+    ) -> Result<Page<ListedRow>, RequestError> {
+        self.merge_sources(context, range, KeyDetail::Version).await
+    }
+
+    /// Builds one page. Once every partition has been read, the page ends early, without an error,
+    /// if the soft deadline passes or a further read fails.
+    async fn merge_sources(
+        &self,
+        context: &RangeContext<'_>,
+        range: ListRange,
+        detail: KeyDetail,
     ) -> Result<Page<ListedRow>, RequestError> {
         let sources: Vec<&[PartitionId]> = match context.admitted.keyspace {
             ResolvedKeyspace::Quorum(_) => vec![&context.partitions],
@@ -245,7 +295,9 @@ impl ListingService {
                 let partitions = sources[source];
                 reads.push(async move {
                     let page = match self.reserve_read_memory(context, &read).await {
-                        Ok(_memory) => self.read_source(context, partitions, read, dead_rows).await,
+                        Ok(_memory) => {
+                            self.read_source(context, partitions, read, detail, dead_rows).await
+                        }
                         Err(error) => Err(error),
                     };
                     (source, page)
@@ -283,7 +335,7 @@ impl ListingService {
     ) -> Result<ByteReservation, RequestError> {
         // The last row of a page may exceed its size limit.
         let last_row_bytes = match context.admitted.keyspace {
-            // Replicas return such rows in full, even if only keys were requested.
+            // Replicas may return such rows in full, even if only keys were requested.
             ResolvedKeyspace::Quorum(keyspace) if keyspace.merge_strategy().is_crdt() => {
                 self.requests.config.limits.max_value_bytes.max(MAX_RECORD_BYTES)
             }
@@ -291,7 +343,8 @@ impl ListingService {
             ResolvedKeyspace::Quorum(_) => self.requests.config.limits.max_value_bytes,
             ResolvedKeyspace::Strong(_) => self.requests.config.limits.max_call_value_bytes(),
         };
-        let bytes = read.max_bytes as usize + last_row_bytes;
+        let row_bytes = read.max_rows as usize * ROW_MEMORY_BYTES;
+        let bytes = row_bytes.max(read.max_bytes as usize) + last_row_bytes;
         let Admitted { deadline, timeout, .. } = context.admitted;
         tokio::select! { biased;
             reservation = self.local.admission.memory.listings.reserve(bytes) => Ok(reservation),
@@ -322,30 +375,29 @@ impl ListingService {
         context: &RangeContext<'_>,
         partitions: &[PartitionId],
         mut range: ListRange,
+        detail: KeyDetail,
         dead_rows: &AtomicU64,
     ) -> Result<Page<ListedRow>, RequestError> {
-        let Admitted { attached, deadline, .. } = context.admitted;
+        let deadline = context.admitted.deadline;
         let options = context.admitted.options();
         let keys_only = range.keys_only;
-        let merge = context.admitted.keyspace.keyspace_id().merge_strategy();
-        // In a CRDT keyspace, whether a key still exists is known only after merging the values
-        // from its replicas. Values are therefore fetched even for a keys-only request.
-        range.keys_only &= !merge.is_crdt();
+        let mut merge = context.admitted.keyspace.keyspace_id().merge_strategy();
+        range.keys_only &= !merge.is_crdt() || detail == KeyDetail::Version;
         let (rows, reached, kinds, wall_ms) = match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
-                let lists = &attached.quorum.lists;
-                let mode = ListMode::SkipRuns { now_ms: self.local.clock.expiry_check_ms() };
-                let query = PageQuery { partitions, range, mode };
-                let merged = attached
-                    .quorum
-                    .coordinator
-                    .list(lists, *keyspace, query, options, deadline)
-                    .await?;
-                let cost = merged.cost;
-                let earlier = dead_rows.fetch_add(cost.dead_rows, Ordering::Relaxed);
-                lists.stats.record(*keyspace, cost, earlier + cost.dead_rows, self.local.env.now());
+                let read = |range| self.read_quorum(context, partitions, range, dead_rows);
+                let mut merged = read(range.clone()).await?;
+                let mut wall_ms = self.local.clock.expiry_check_ms();
+                if merge.is_crdt() && range.keys_only {
+                    if needs_crdt_values(&merged, wall_ms) {
+                        merged = read(ListRange { keys_only: false, ..range }).await?;
+                        wall_ms = self.local.clock.expiry_check_ms();
+                    } else {
+                        // Each row is then live until its expiry, whatever its value is.
+                        merge = MergeStrategy::Lww;
+                    }
+                }
                 self.repair_stale_keys(context, *keyspace, merged.stale);
-                let wall_ms = self.local.clock.expiry_check_ms();
                 (merged.rows, merged.complete_up_to, BTreeMap::new(), wall_ms)
             }
             ResolvedKeyspace::Strong(keyspace) => {
@@ -365,7 +417,31 @@ impl ListingService {
                 ReportedValue::new(kind, stored);
             Some((key, ListedRow { kind, value, collection, fields, ..row }))
         };
-        Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
+        let mut listed = Vec::with_capacity(rows.len());
+        listed.extend(rows.into_iter().filter_map(row));
+        Ok(Page { rows: listed, reached })
+    }
+
+    /// Reads one page from a quorum of the replicas of `partitions`, and records its cost.
+    async fn read_quorum(
+        &self,
+        context: &RangeContext<'_>,
+        partitions: &[PartitionId],
+        range: ListRange,
+        dead_rows: &AtomicU64,
+    ) -> Result<MergedPage, RequestError> {
+        let Admitted { attached, deadline, .. } = context.admitted;
+        let keyspace = context.admitted.keyspace.keyspace_id();
+        let options = context.admitted.options();
+        let lists = &attached.quorum.lists;
+        let mode = ListMode::SkipRuns { now_ms: self.local.clock.expiry_check_ms() };
+        let query = PageQuery { partitions, range, mode };
+        let merged =
+            attached.quorum.coordinator.list(lists, keyspace, query, options, deadline).await?;
+        let cost = merged.cost;
+        let earlier = dead_rows.fetch_add(cost.dead_rows, Ordering::Relaxed);
+        lists.stats.record(keyspace, cost, earlier + cost.dead_rows, self.local.env.now());
+        Ok(merged)
     }
 
     /// Starts a background read repair for the keys on which replicas disagreed.
@@ -383,6 +459,16 @@ impl ListingService {
         let options = context.admitted.options().clone();
         self.tasks.spawn(async move { coordinator.repair_keys(keyspace, stale, &options).await });
     }
+}
+
+/// Returns whether only the values of a page of CRDT rows can show which of its keys exist.
+fn needs_crdt_values(page: &MergedPage, wall_ms: u64) -> bool {
+    plant!(CountMergesWithoutValues, return false);
+    // An empty row expires at its own timestamp, which can be ahead of this node's clock.
+    let may_be_empty = |record: &RowData| {
+        !record.is_expired(wall_ms) && record.is_expired(record.version.timestamp.wall_ms())
+    };
+    !page.stale.is_empty() || page.rows.iter().any(|(_, record)| may_be_empty(record))
 }
 
 /// Converts a key's stored, versioned value to a row of the list response. Returns `None` if the
@@ -418,13 +504,13 @@ fn to_listed_row(
 }
 
 /// Returns the maximum number of keys that the request lists or counts.
-fn check_row_limit(request: &ListRequest) -> Result<u64, RequestError> {
+fn check_row_limit(request: &ListRequest, max_limit: u32) -> Result<u64, RequestError> {
     match request.limit {
         None if request.count_only => Ok(u64::MAX),
         None => Ok(DEFAULT_LIST_ROWS.into()),
-        Some(limit @ 1..) if request.count_only || limit <= MAX_LIST_ROWS => Ok(limit.into()),
+        Some(limit @ 1..) if request.count_only || limit <= max_limit => Ok(limit.into()),
         Some(limit) => {
-            let problem = format!("must be between 1 and {MAX_LIST_ROWS}, got {limit}");
+            let problem = format!("must be between 1 and {max_limit}, got {limit}");
             Err(RequestError::invalid_field("limit", problem))
         }
     }
@@ -438,7 +524,9 @@ mod tests {
 
     #[test]
     fn row_limit_must_be_between_1_and_1000() {
-        let check = |limit| check_row_limit(&ListRequest { limit, ..ListRequest::default() });
+        let check = |limit| {
+            check_row_limit(&ListRequest { limit, ..ListRequest::default() }, MAX_LIST_ROWS)
+        };
         assert_eq!(check(None), Ok(100));
         assert_eq!(check(Some(1000)), Ok(1000));
         for limit in [0, 1001] {

@@ -16,6 +16,8 @@ use coterie_core::plant;
 use coterie_core::types::{Key, KeyspacePartition, PartitionId, Row, RowData};
 use parking_lot::Mutex;
 
+use crate::store::key_index::holds_user_keys;
+
 /// The size limit of the cache. Beyond it, the least recently used partitions are evicted.
 const MAX_CACHE_BYTES: usize = 4 << 20;
 
@@ -94,7 +96,7 @@ impl Drop for RegisteredScan<'_> {
 }
 
 impl RunCache {
-    /// Registers a scan of `keys`. This must precede its first read, and its first lookup of a run.
+    /// Registers a scan of `keys`. This must precede every read and lookup on which its runs rely.
     pub(super) fn register_scan(
         &self,
         location: KeyspacePartition,
@@ -109,9 +111,13 @@ impl RunCache {
 
     /// Returns the run that contains `key`, if all of its rows are dead at `now_ms`.
     pub(super) fn find(&self, location: KeyspacePartition, key: &Key, now_ms: u64) -> Option<Run> {
-        let state = self.state.lock();
-        let run = state.partitions.get(&location)?.runs.containing(key)?;
-        (run.dead_since_ms <= now_ms).then(|| run.clone())
+        let state = &mut *self.state.lock();
+        let cached = state.partitions.get_mut(&location)?;
+        let run = cached.runs.containing(key).filter(|run| run.dead_since_ms <= now_ms)?.clone();
+        state.last_scan_id += 1;
+        cached.last_used = state.last_scan_id;
+        cached.splits = 0;
+        Some(run)
     }
 
     /// Splits the cached runs around `rows`, which must not be visible yet.
@@ -238,7 +244,7 @@ impl CacheState {
     }
 
     fn extend_span(&mut self, location: KeyspacePartition, key: &Key) {
-        if location.0.is_internal() {
+        if !holds_user_keys(location) {
             return;
         }
         let new = || TombstoneSpan { first: key.clone(), last: key.clone(), tombstones: 0 };

@@ -7,18 +7,17 @@
 //! If a row is corrupt in the engine, its key is reported even if a memtable has a record for it,
 //! because that record may be older than the corrupt one.
 
+mod listing;
 mod runs;
 
 use std::sync::Arc;
 use std::vec::IntoIter;
 
+use bytes::Bytes;
 use coterie_core::cluster::reaping::ReapFloor;
-use coterie_core::listing::page_builder::PageBuilder;
-use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ScanPage, VersionPage};
-use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, PartitionId, RowData, Timestamp, cost_bytes,
-};
+use coterie_core::types::{Key, KeyspacePartition, RowData, Timestamp, cost_bytes};
 use coterie_core::version::lww::merge_optional_records;
 
 use super::{Store, StoreError};
@@ -32,10 +31,6 @@ const MAX_BATCH_ROWS: usize = 256;
 /// The number of rows that a scan reads in its first batch. Each further batch is twice as large.
 /// Starting small avoids reading hundreds of rows for a page that is full after a few large ones.
 const INITIAL_BATCH_ROWS: usize = 4;
-
-/// A list page of up to this many rows is read in a single batch. A listing of many partitions reads
-/// a few rows from each, so its cost depends mostly on the number of batches.
-const MAX_SINGLE_BATCH_ROWS: usize = 16;
 
 /// The maximum number of corrupt keys that one scan page reports. If there are more, the scan
 /// fails, because that much corruption indicates a larger problem than a few flipped bits.
@@ -129,44 +124,6 @@ impl Store {
         Ok(false)
     }
 
-    /// Returns one page of a client's list request, including tombstones. The page merges the rows
-    /// of `partitions`.
-    ///
-    /// Unlike [`Store::scan`], this fails on a corrupt row. The coordinator that merges pages from
-    /// several replicas would otherwise assume that this replica does not have the row.
-    pub fn list(
-        &self,
-        keyspace: KeyspaceId,
-        partitions: &[PartitionId],
-        range: &ListRange,
-    ) -> Result<Page<RowData>, StoreError> {
-        // Keep the values until the page is complete, so that they count toward its size limit.
-        let with_values = ListRange { keys_only: false, ..range.clone() };
-        let mut builder = PageBuilder::new(with_values, partitions.len(), RowData::value_len);
-        let mut is_complete = false;
-        while !is_complete {
-            is_complete = true;
-            for (source, partition) in partitions.iter().enumerate() {
-                let Some(read) = builder.next_read(source) else { continue };
-                builder.add_page(source, list_page(self, (keyspace, *partition), &read, false)?);
-                is_complete = false;
-            }
-        }
-        let Page { rows, reached } = builder.finish();
-        let strip = |(key, record)| (key, range.strip_value_if_keys_only(record));
-        Ok(Page { rows: rows.into_iter().map(strip).collect(), reached })
-    }
-
-    /// Like [`Store::list`], for one partition whose versions are written in increasing order, as in
-    /// a Raft group. See [`Store::read_monotonic`].
-    pub fn list_monotonic(
-        &self,
-        location: KeyspacePartition,
-        range: &ListRange,
-    ) -> Result<Page<RowData>, StoreError> {
-        list_page(self, location, range, true)
-    }
-
     /// Returns an iterator that merges a partition's memtable and engine rows in the range `keys`.
     fn iter_merged_rows(
         &self,
@@ -185,6 +142,8 @@ impl Store {
             direction,
             is_last: false,
             hides_reaped: true,
+            head_bytes: None,
+            omitted_bytes: 0,
         }
     }
 }
@@ -202,6 +161,10 @@ struct MergeIter<'s> {
     is_last: bool,
     /// Whether to omit the rows that are old enough to be purged.
     hides_reaped: bool,
+    /// The length to which values are cut, or `None` for whole values.
+    head_bytes: Option<usize>,
+    /// The size of the rows that were read from the engine only to be cut.
+    omitted_bytes: usize,
 }
 
 /// The result of merging the records for one key from the memtables and the engine.
@@ -260,28 +223,25 @@ impl MergeIter<'_> {
     /// kept.
     fn load_batch(&mut self) -> Result<(), StoreError> {
         let MergeIter { store, location, batch_rows, direction, .. } = *self;
-        let keys = &self.keys;
         let (tables, include_engine) = layers_to_scan(store, location);
         let mut merged = Vec::<(Key, MergedEntry)>::new();
-        let mut batch_ends = Vec::new();
+        // Each layer is read only up to the key at which the batch of an earlier one ends.
+        let mut keys = self.keys.clone();
+        let mut reached = None;
         for table in tables {
             let dropped_keys = table.dropped_keys();
-            let page = table.scan_page(location, keys, direction, batch_rows);
-            batch_ends.extend(page.reached);
+            let page = table.scan_page(location, &keys, direction, batch_rows);
+            if let Some(last) = page.reached {
+                keys = keys.through(&last, direction);
+                reached = Some(last);
+            }
             merged.extend(page.rows.into_iter().map(|(key, record)| {
                 let hides_older = dropped_keys.contains(location, &key);
                 (key, MergedEntry { hides_older, ..MergedEntry::intact(record) })
             }));
         }
         if include_engine {
-            let page = store.engine.scan_range(location, keys, direction, batch_rows)?;
-            batch_ends.extend(page.reached);
-            merged.extend(page.rows.into_iter().map(|(key, bytes)| {
-                let entry = record_codec::decode(&key, &bytes)
-                    .map_err(|source| store.report_corrupt_record(location, &key, source))
-                    .map_or_else(MergedEntry::corrupt, MergedEntry::intact);
-                (key, entry)
-            }));
+            reached = self.read_stored_rows(&keys, &mut merged)?.or(reached);
         }
         // The rows of each source are already in order. The stable sort detects such runs and only
         // merges them, so a batch from a single source takes one comparison per row.
@@ -297,9 +257,15 @@ impl MergeIter<'_> {
         // source may have newer versions of them. The next batch reads them again. Also hide
         // tombstones and expired values that are old enough to be purged.
         let floor = store.reap_floor(location);
-        let reached = direction.first_of(batch_ends);
         merged.retain_mut(|(key, entry)| {
             entry.record.take_if(|record| self.hides_reaped && floor.can_purge_record(record));
+            if let Some(record) = &mut entry.record
+                && let Some(value) = &mut record.value
+                && let Some(head_bytes) = self.head_bytes.filter(|it| *it < value.len())
+            {
+                // A slice would keep the whole value in memory.
+                *value = Bytes::copy_from_slice(&value[..head_bytes]);
+            }
             let is_complete = direction.is_within(key, reached.as_ref());
             is_complete && (entry.record.is_some() || entry.corruption.is_some())
         });
@@ -310,6 +276,33 @@ impl MergeIter<'_> {
         self.batch = merged.into_iter();
         self.batch_rows = (2 * batch_rows).min(MAX_BATCH_ROWS);
         Ok(())
+    }
+
+    /// Appends a batch of the engine's rows to `rows`, from the key index if that suffices. Returns
+    /// the key at which the batch ends early.
+    fn read_stored_rows(
+        &mut self,
+        keys: &KeyRange,
+        rows: &mut Vec<(Key, MergedEntry)>,
+    ) -> Result<Option<Key>, StoreError> {
+        let MergeIter { store, location, batch_rows, direction, head_bytes, .. } = *self;
+        if let Some(head_bytes) = head_bytes
+            && let Some(page) = store.index.scan(location, keys, direction, batch_rows, head_bytes)
+        {
+            rows.extend(page.rows.into_iter().map(|(key, row)| (key, MergedEntry::intact(row))));
+            return Ok(page.reached);
+        }
+        let page = store.engine.scan_range(location, keys, direction, batch_rows)?;
+        if head_bytes.is_some() {
+            self.omitted_bytes += page.rows.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
+        }
+        rows.extend(page.rows.into_iter().map(|(key, bytes)| {
+            let entry = record_codec::decode(&key, &bytes)
+                .map_err(|source| store.report_corrupt_record(location, &key, source))
+                .map_or_else(MergedEntry::corrupt, MergedEntry::intact);
+            (key, entry)
+        }));
+        Ok(page.reached)
     }
 }
 
@@ -330,37 +323,4 @@ fn layers_to_scan(store: &Store, location: KeyspacePartition) -> (Vec<Arc<Memtab
     }
     let include_engine = !memtables.iter().any(|table| table.is_partition_cleared(location));
     (memtables, include_engine)
-}
-
-/// Builds one page of a partition. If `monotonic` is set and an engine row is corrupt, a
-/// memtable record for the same key is returned instead of an error.
-fn list_page(
-    store: &Store,
-    location: KeyspacePartition,
-    range: &ListRange,
-    monotonic: bool,
-) -> Result<Page<RowData>, StoreError> {
-    let max_rows = range.max_rows as usize;
-    let mut merge_iter = store.iter_merged_rows(location, range.keys.clone(), range.direction);
-    if max_rows <= MAX_SINGLE_BATCH_ROWS {
-        merge_iter.batch_rows = max_rows.max(1);
-    }
-    let mut page = Page::default();
-    let mut bytes = 0;
-    for entry in merge_iter.by_ref() {
-        let (key, MergedEntry { record, corruption, .. }) = entry?;
-        if let Some(error) = corruption.filter(|_| !monotonic || record.is_none()) {
-            return Err(*error);
-        }
-        let Some(record) = record else { continue };
-        bytes += key.0.len() + record.value_len();
-        page.rows.push((key, range.strip_value_if_keys_only(record)));
-        if page.rows.len() >= max_rows || bytes >= range.max_bytes as usize {
-            break;
-        }
-    }
-    if !merge_iter.is_done() {
-        page.reached = page.rows.last().map(|(key, _)| key.clone());
-    }
-    Ok(page)
 }

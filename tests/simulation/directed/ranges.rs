@@ -222,6 +222,64 @@ fn ranges_match_a_model_in_every_kind_of_keyspace() {
     }
 }
 
+/// Checks the listings of a strong and a quorum keyspace whose rows have been flushed.
+#[test]
+fn flushed_keys_are_listed() {
+    assert_detects_planted_bug(PlantedBug::KeyIndexMissesFlush, async || {
+        let rng = &mut SimRng::new(1);
+        let cluster = start_cluster(rng).await;
+        let node = random_node(&cluster, rng);
+        let keyspaces = [KEYSPACE, "default"];
+        for name in keyspaces {
+            let put = || node.put(Key::from("k"), Bytes::from_static(b"v"), options_for(name));
+            retry(&cluster, put).await.expect("the cluster is healthy");
+        }
+        cluster.scheduler.sleep(Duration::from_secs(15)).await;
+        let mut counts = Vec::new();
+        for name in keyspaces {
+            let request = ListRequest { count_only: true, ..ListRequest::default() };
+            let list = || node.listing.list_keys(request.clone(), options_for(name).into());
+            counts.push(retry(&cluster, list).await.expect("a page").count);
+        }
+        cluster.shut_down();
+        counts == [1, 1]
+    });
+}
+
+/// Empties a strong queue, so that its tombstones form a cached run, and writes a key inside of it.
+#[test]
+fn key_inside_the_tombstones_of_a_shard_is_listed() {
+    assert_detects_planted_bug(PlantedBug::RunSurvivesWrite, async || {
+        let rng = &mut SimRng::new(1);
+        let cluster = start_cluster(rng).await;
+        let node = random_node(&cluster, rng);
+        let bounds = KeyBounds::with_prefix("{q}".into());
+        let put = async |number: u32| {
+            let key = Key::from(format!("{{q}}{number:02}"));
+            let put = || node.put(key.clone(), Bytes::from_static(b"v"), options_for(KEYSPACE));
+            retry(&cluster, put).await.expect("the cluster is healthy");
+        };
+        let list = async || {
+            // The rows must have left the overlay, which no run hides.
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
+            let request = ListRequest { bounds: bounds.clone(), ..ListRequest::default() };
+            let list = || node.listing.list_keys(request.clone(), options_for(KEYSPACE).into());
+            retry(&cluster, list).await.expect("a page").count
+        };
+        for number in 0..40 {
+            put(number).await;
+        }
+        let delete = DeleteRangeRequest { bounds: bounds.clone(), ..DeleteRangeRequest::default() };
+        let deleted = node.range_deletes.delete_range(delete, options_for(KEYSPACE).into()).await;
+        assert_eq!(deleted.expect("the cluster is healthy").deleted, 40);
+        assert_eq!(list().await, 0);
+        put(20).await;
+        let is_listed = list().await == 1;
+        cluster.shut_down();
+        is_listed
+    });
+}
+
 /// Deletes a hash tag repeatedly, while transactions write pairs of keys at both ends of it. Returns
 /// whether every listing in between has either both keys of a pair or neither.
 async fn range_delete_never_splits_a_transaction() -> bool {

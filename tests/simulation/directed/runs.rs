@@ -175,9 +175,18 @@ fn key_that_is_created_inside_a_cached_run_is_listed() {
 /// have a delete, which has removed that TTL. The key is dead on each replica, but a read returns it.
 #[test]
 fn key_that_is_live_only_after_a_merge_is_listed() {
+    check_key_that_is_live_only_after_a_merge(PlantedBug::RunHidesMergedValue, false);
+}
+
+#[test]
+fn key_that_is_live_only_after_a_merge_is_counted() {
+    check_key_that_is_live_only_after_a_merge(PlantedBug::CountMergesWithoutValues, true);
+}
+
+fn check_key_that_is_live_only_after_a_merge(bug: PlantedBug, count_only: bool) {
     const KEYSPACE: &str = "records";
     const TTL: Duration = Duration::from_secs(30);
-    assert_detects_planted_bug(PlantedBug::RunHidesMergedValue, async || {
+    assert_detects_planted_bug(bug, async || {
         let fixture = Fixture::start(0).await;
         let cluster = &fixture.cluster;
         let timeout = Duration::from_secs(10);
@@ -208,13 +217,13 @@ fn key_that_is_live_only_after_a_merge_is_listed() {
 
         let node = fixture.node(0);
         let bounds = KeyBounds::with_prefix("{q}".into());
-        let request = ListRequest { bounds, ..ListRequest::default() };
+        let request = ListRequest { bounds, count_only, ..ListRequest::default() };
         let list = || node.listing.list_keys(request.clone(), at(Level::All).into());
         let page = retry(cluster, list).await.expect("all nodes are up");
         let read = node.get(key(MIDDLE), at(Level::All)).await.expect("all nodes are up");
         assert_eq!(read.value, Some(Bytes::from_static(b"1")));
         cluster.shut_down();
-        page.rows.into_iter().map(|row| row.key).eq([key(MIDDLE)])
+        page.count == 1 && (count_only || page.rows[0].key == key(MIDDLE))
     });
 }
 

@@ -73,6 +73,9 @@ impl ReceivedPage {
         partitioning: Partitioning,
     ) -> Vec<&'k Key> {
         plant!(RunNotResolved, return Vec::new());
+        if self.runs.is_empty() {
+            return Vec::new();
+        }
         let returned: BTreeSet<&Key> = self.page.rows.iter().map(|(key, _)| key).collect();
         let is_in_run = |key: &Key| {
             let partition = partitioning.partition_for_key(key);
@@ -103,11 +106,13 @@ pub(super) fn find_overlaps(pages: &[(usize, &ReceivedPage)], params: &ListParam
     let direction = params.range.direction;
     let ends = pages.iter().filter_map(|(_, received)| received.page.reached.clone());
     let last = direction.first_of(ends);
+    // Without its value, any CRDT row may merge into a live one.
+    let lacks_values = params.range.keys_only && params.merge.is_crdt();
     let mut has_live_row = BTreeMap::<&Key, bool>::new();
     for (key, record) in pages.iter().flat_map(|(_, received)| &received.page.rows) {
         if direction.is_within(key, last.as_ref()) {
             *has_live_row.entry(key).or_default() |=
-                !stays_dead_when_merged(params.merge, record, now_ms);
+                lacks_values || !stays_dead_when_merged(params.merge, record, now_ms);
         }
     }
     for (id, received) in pages {

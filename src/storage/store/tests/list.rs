@@ -100,12 +100,12 @@ fn listing_of_many_partitions_is_sorted_and_reads_few_extra_rows() {
 }
 
 #[test]
-fn omitted_values_count_toward_page_byte_limit() {
+fn omitted_values_do_not_count_toward_page_byte_limit() {
     let (_engine, store) = populated_store();
     let small = ListRange { max_bytes: 8, ..prefix_range("", 10) };
     assert_eq!(format_listed_page(&store, &small), "a b | b");
     let keys_only = ListRange { keys_only: true, ..small };
-    assert_eq!(format_listed_page(&store, &keys_only), "a b | b");
+    assert_eq!(format_listed_page(&store, &keys_only), "a b b/1 b/2 | b/2");
     let listed =
         store.list(KEYSPACE, &[PARTITION], &ListRange { keys_only: true, ..prefix_range("b/", 9) });
     let values: Vec<_> = listed.unwrap().rows.into_iter().map(|(_, record)| record.value).collect();
