@@ -371,6 +371,13 @@ impl LeaseState {
                 LeaseWrite::Revocation => transaction.delete(name),
             };
         }
+        // If that put was applied, its key must not expire before the others.
+        if let Some(key) = &keys.unconfirmed
+            && !keys.members.is_empty()
+            && !keys.members.contains_key(key)
+        {
+            transaction = transaction.check(key, Condition::Absent);
+        }
         if let LeaseWrite::Put(key, value) = change {
             for _ in 0..=2 * spare_keys {
                 // This is only padding, because the put replaces the TTL.

@@ -248,6 +248,23 @@ def test_lease_leaves_an_identical_value_after_an_unknown_outcome(
     assert strong.exists("{unknown}own") is is_applied
 
 
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_unconfirmed_put_of_a_new_key_ends_the_lease_if_it_was_applied(
+    proxy: Proxy, proxied: Client, is_applied: bool
+) -> None:
+    timeout = reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
+    expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
+    name = f"{{orphan-{is_applied}}}"
+    with proxied.keyspace("strong").lease(name, ttl=10 * TIMEOUT) as lease:
+        # After these, a put does not renew the other keys.
+        for number in range(4):
+            lease.put(f"{name}{number}", "online")
+        proxy.faults = [lose_response if is_applied else timeout, expired]
+        with pytest.raises(CoterieError):
+            lease.put(f"{name}new", "online")
+        assert lease.release() is not is_applied
+
+
 def test_leases_and_locks_store_only_the_named_keys(client: Client) -> None:
     keyspace = client.create_keyspace("presence", mode="strong", shards=1)
     with keyspace.lease("ann", ttl=TIMEOUT) as lease, keyspace.lock("job", ttl=TIMEOUT):

@@ -345,7 +345,7 @@ class Lease(Renewable):
     async def put(self, key: Key, value: Value) -> None:
         """Writes a value that expires with the lease.
 
-        After an unknown outcome, call this again. Otherwise the value may not be renewed.
+        After an unknown outcome, call this again. It adds the key, or reports a lost lease.
 
         Raises:
             LockLostError: The lease has expired. Nothing was written.
@@ -459,12 +459,15 @@ class Lease(Renewable):
                 if not change:
                     break
                 operations.append(change(key))
+            if self._members and self._unconfirmed and self._unconfirmed not in self._members:
+                # If that put was applied, its key must not expire before the others.
+                operations.append(op.check(self._unconfirmed, Condition.absent()))
             try:
                 return await keyspace.transact(*operations, *extra)
             except ConditionFailedError as error:
                 # The key has expired or changed, so it leaves the lease.
-                key = list(self._members)[error.operation_index // 2]
-                del self._members[key]
+                key = [*self._members, self._unconfirmed or b""][error.operation_index // 2]
+                self._members.pop(key, None)
                 # If the lease's own put has changed the key, it must not expire before the others.
                 if not self._members or key == self._unconfirmed:
                     self._valid_until = Deadline(0)
