@@ -210,11 +210,7 @@ mod tests {
         let modified = Revision(7);
         let value = Some(Bytes::from_static(b"v"));
         let current = StoredValue { value, created, modified, ..StoredValue::default() };
-        RequestError::ConditionFailed {
-            operation_index: 1,
-            current: Some(current),
-            cause: None,
-        }
+        RequestError::ConditionFailed { operation_index: 1, current: Some(current), cause: None }
     }
 
     /// Returns test cases for requests that a Raft group either rejected or left with an unknown

@@ -36,9 +36,9 @@ pub use group::{
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
-    ListPage, ListReply, RangeDigest, Read, ReadKeys, ReadKeysReply, ReadMode, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SelectedFields, UpdatedRow,
-    VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    ListPage, ListReply, RangeDigest, Read, ReadKeys, ReadKeysReply, ReadMode, ReadReply,
+    ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SelectedFields,
+    UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.

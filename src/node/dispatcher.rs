@@ -15,8 +15,8 @@ use std::time::Duration;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     BroadcastOperation, BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply,
-    GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadKeys, ReadKeysReply, ReadReply,
-    ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
+    GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadKeys,
+    ReadKeysReply, ReadReply, ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
 };
 use coterie_core::quorum::gate::{Operation, Origin, RejectReason, Request};
 use coterie_core::shard::ForwardRejection;

@@ -47,11 +47,8 @@ async fn failed_condition_includes_current_value() {
         modified: Revision(7),
         ..StoredValue::default()
     };
-    let failed = |current| RequestError::ConditionFailed {
-        operation_index: 1,
-        current,
-        cause: None,
-    };
+    let failed =
+        |current| RequestError::ConditionFailed { operation_index: 1, current, cause: None };
     let version = "0000000000000007-0000000000000000";
     let response = HttpError::from(failed(Some(current(b"v")))).into_response();
     assert_eq!(response.status(), 412);

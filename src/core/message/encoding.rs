@@ -15,9 +15,10 @@ use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
     DataOrVersion, FanOutFailure, FanOutWrite, FieldNames, Forward, ForwardReply, ForwardedWrite,
     GroupMessage, GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace,
-    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    OpaqueMessage, RangeDigest, Read, ReadKeys, ReadKeysReply, ReadMode, ReadReply, RelayMode,
+    ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk,
+    SnapshotRejection, SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write,
+    WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -53,6 +54,9 @@ codec_enum! { Message {
     14 => (Message::ListReply(reply)) reply;
     15 => (Message::Group(message)) message;
     16 => (Message::NodeHeartbeat(heartbeat)) heartbeat;
+    64 => (Message::Forward(Forward {
+        request, group, time_left, operation, relay, witness: Some(witness),
+    })) request, group, time_left, operation, relay, witness;
     17 => (Message::Forward(forward)) forward;
     18 => (Message::ForwardReply(reply)) reply;
     19 => (Message::Snapshot(chunk)) chunk then check_snapshot_chunk;
@@ -80,6 +84,8 @@ codec_enum! { Message {
     49 => (Message::FeedReply(reply)) reply;
     50 => (Message::AntiEntropy(request)) request;
     51 => (Message::AntiEntropyReply(reply)) reply;
+    72 => (Message::ReadKeys(read)) read;
+    73 => (Message::ReadKeysReply(reply)) reply;
 } }
 
 codec_structs! {
@@ -141,6 +147,8 @@ codec_structs! {
 
     Read { request, keyspace, key, mode, epoch, time_left, floor }
     ReadReply { request, outcome }
+    ReadKeys { request, keyspace, keys, has_values, epoch }
+    ReadKeysReply { request, results }
     ReplicaReadResult { record, complete }
 
     Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
@@ -171,12 +179,14 @@ codec_enum! { ReadMode {
     0 => (ReadMode::Value);
     1 => (ReadMode::Version);
     2 => (ReadMode::Clock);
+    3 => (ReadMode::Fields(names)) names;
 } }
 
 codec_enum! { DataOrVersion {
     0 => (DataOrVersion::Data(record)) record;
     1 => (DataOrVersion::Version(version)) version;
     2 => (DataOrVersion::Clock(version, clock)) version, clock;
+    3 => (DataOrVersion::Excerpt(excerpt)) excerpt;
 } }
 
 impl Codec for Context {
@@ -221,7 +231,7 @@ fn check_snapshot_chunk(chunk: SnapshotChunk) -> Result<SnapshotChunk, DecodeErr
 // Client requests that are forwarded to Raft groups, and their responses.
 
 codec_structs! {
-    Forward { request, group, time_left, operation, relay }
+    Forward { request, group, time_left, operation, relay, witness since 2 }
     ForwardReply { request, outcome }
 
     WatchPoll { target, after, max_bytes, wait, user, is_shared }
@@ -263,6 +273,7 @@ codec_enum! { GroupRequest {
     9 => (GroupRequest::Release(priority)) priority;
     10 => (GroupRequest::ReadFields { key, fields, consistency, user })
         key, fields, consistency, user;
+    20 => (GroupRequest::ReadKeys { keys, consistency, user }) keys, consistency, user;
 } }
 
 codec_structs! { FieldNames { names } }
@@ -275,6 +286,7 @@ codec_enum! { GroupResponse {
     4 => (GroupResponse::Digests(report)) report;
     5 => (GroupResponse::Called(response)) response;
     6 => (GroupResponse::Done);
+    20 => (GroupResponse::ReadKeys { records, revision }) records, revision;
 } }
 
 codec_enum! { RelayMode {

@@ -2,7 +2,7 @@
 
 use coterie_core::listing::{KeyRange, ListMode, ReplicaPage};
 use coterie_core::message::{
-    BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message,
+    BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message, ReadMode,
 };
 use coterie_core::raft::entry::Entry;
 use coterie_core::raft::message::Body;
@@ -34,12 +34,27 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             });
             size_of_val(&rows[..]) + payloads.sum::<usize>()
         }),
-        Message::Read(read) => read.key.0.len(),
+        Message::Read(read) => match &read.mode {
+            ReadMode::Fields(names) => {
+                read.key.0.len() + names.iter().map(|name| name.len()).sum::<usize>()
+            }
+            ReadMode::Value | ReadMode::Version | ReadMode::Clock => read.key.0.len(),
+        },
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {
-            Ok(Some(DataOrVersion::Data(record))) => record.value_len(),
+            Ok(Some(DataOrVersion::Data(record) | DataOrVersion::Excerpt(record))) => {
+                record.value_len()
+            }
             Ok(Some(DataOrVersion::Clock(_, clock))) => clock.size_bytes(),
             _ => 0,
         },
+        Message::ReadKeys(read) => read.keys.iter().map(|it| size_of_val(it) + it.0.0.len()).sum(),
+        Message::ReadKeysReply(reply) => {
+            let records = reply.results.iter().flatten().map(|found| match &found.record {
+                Some(DataOrVersion::Data(record)) => record.value_len(),
+                _ => 0,
+            });
+            size_of_val(&reply.results[..]) + records.sum::<usize>()
+        }
         Message::ScanReply(reply) => {
             reply.outcome.as_ref().map_or(0, |page| estimated_rows_bytes(&page.rows))
         }
@@ -59,6 +74,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             GroupRequest::ReadFields { key, fields, .. } => {
                 key.0.len() + fields.names.iter().map(|name| name.len()).sum::<usize>()
             }
+            GroupRequest::ReadKeys { keys, .. } => estimated_keys_bytes(keys),
             GroupRequest::List { range, .. } => estimated_bounds_bytes(&range.keys),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
             GroupRequest::Call(call) => call.input.len(),
@@ -147,6 +163,10 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
         GroupResponse::Called(CallResponse::Locked(key)) => key.0.len(),
         GroupResponse::Called(_) | GroupResponse::Done => 0,
         GroupResponse::Digests(report) => size_of_val(&report.samples[..]),
+        GroupResponse::ReadKeys { records, .. } => {
+            let values = records.iter().flatten().flatten().map(RowData::value_len);
+            size_of_val(&records[..]) + values.sum::<usize>()
+        }
         GroupResponse::Read { record, .. } => record.as_ref().map_or(0, RowData::value_len),
     }
 }

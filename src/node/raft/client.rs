@@ -178,7 +178,8 @@ impl GroupClient {
         from: NodeId,
         forward: Forward,
     ) -> Result<(), ForwardRejection> {
-        let Forward { request, group, operation: group_request, time_left, relay, witness } = forward;
+        let Forward { request, group, operation: group_request, time_left, relay, witness } =
+            forward;
         if let GroupRequest::Cancel(cancelled) = group_request
             && self.relayed.remove(from, cancelled)
         {

@@ -729,6 +729,7 @@ impl Committer {
         recent_versions.remember_versions_seen_by_clients(batch, now_ms);
         let is_incomplete = |partition| self.health.is_incomplete(partition);
         recent_versions.resolve_version_ranks(batch, is_incomplete, self.env.now(), now_ms);
+        atomic::combine_ranks(batch);
     }
 
     fn record_changed_rows(&self, batch: &[QueueEntry]) {

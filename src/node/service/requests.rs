@@ -22,7 +22,8 @@
 //!
 //! Every other request is traced, counted in the metrics and audited, regardless of its outcome. A
 //! request that cannot be parsed never reaches `serve`, and is recorded with
-//! `RequestService::record_rejection` instead.
+//! `RequestService::record_rejection` instead. A chunk of requests passes the same rules once, in
+//! `RequestService::admit_chunk`.
 //!
 //! The code that executes a request receives an `Admitted` value. Only this module can create one.
 //! The value holds the deadline and the reserved resources, and gives the service access to the
@@ -32,6 +33,7 @@
 //! here. See decision 0102 in `docs/decisions`.
 
 mod arrival;
+mod chunks;
 mod description;
 pub(super) mod idempotency;
 mod keyspaces;
@@ -64,6 +66,7 @@ use self::pacing::pace_write;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
+use crate::context::meters::Allowance;
 use crate::context::quotas::QuotaUsage;
 use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
@@ -235,7 +238,11 @@ impl RequestService {
             timeout = deadline.since(self.local.env.now());
         }
         self.check_quota(&keyspace, scope)?;
-        self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
+        let allowance = match request.operation {
+            OperationKind::PrepareWrite => Allowance::Preparations,
+            _ => Allowance::Requests,
+        };
+        self.charge_to_rate_limits(keyspace.keyspace_id(), allowance, cost, options)?;
         Ok(Admitted {
             attached,
             keyspace,
@@ -468,16 +475,16 @@ impl RequestService {
     fn charge_to_rate_limits(
         &self,
         keyspace: KeyspaceId,
+        allowance: Allowance,
         cost: RequestCost,
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
-        self.local.meters.try_admit_request(keyspace, cost, || self.local.env.now()).map_err(
-            |exceeded| {
-                let RateLimitExceeded { limit, max, requested, retry_after } = exceeded;
-                let keyspace = options.keyspace_name().to_owned();
-                RequestError::RateLimited { keyspace, limit, max, requested, retry_after }
-            },
-        )
+        let now = || self.local.env.now();
+        self.local.meters.try_admit_request(keyspace, allowance, cost, now).map_err(|exceeded| {
+            let RateLimitExceeded { limit, max, requested, retry_after } = exceeded;
+            let keyspace = options.keyspace_name().to_owned();
+            RequestError::RateLimited { keyspace, limit, max, requested, retry_after }
+        })
     }
 
     /// Charges the keyspace's rate limits for work whose cost was unknown at admission.
@@ -708,7 +715,8 @@ impl AdmittedStream {
 
     /// Charges another page read to the keyspace's rate limits, or fails if a limit is exhausted.
     pub(super) fn admit_page(&self, options: &RequestOptions) -> Result<(), RequestError> {
-        self.service.charge_to_rate_limits(self.keyspace.id, self.page_cost, options)
+        let keyspace = self.keyspace.id;
+        self.service.charge_to_rate_limits(keyspace, Allowance::Requests, self.page_cost, options)
     }
 
     /// Charges the size of a page that has been read to the keyspace's rate limits.

@@ -170,7 +170,7 @@ fn propose_to_system_group(
     let operation = GroupRequest::Propose(command, UserId::ANONYMOUS);
     if leader == Some(local_id) {
         let requester = Requester::Local(oneshot::channel().0);
-        return deps.gateway.push_event(DriverEvent::Request(group, operation, requester));
+        return deps.gateway.push_event(DriverEvent::Request(group, operation, requester, None));
     }
     let is_connected = |node: &NodeId| transport.is_connected(*node);
     let up = deps.topology.load().up.clone();
@@ -180,7 +180,8 @@ fn propose_to_system_group(
     let Some(to) = leader.filter(is_connected).or(random_node) else { return };
     let request = RequestKind::Call.request_id(0);
     let relay = RelayMode::ToAnyLeader;
-    let forward = Forward { request, group, time_left: PROPOSAL_TIMEOUT, operation, relay };
+    let time_left = PROPOSAL_TIMEOUT;
+    let forward = Forward { request, group, time_left, operation, relay, witness: None };
     // No response is awaited. If the command is lost and still needed, the next housekeeping
     // round proposes it again.
     deps.send(to, TrafficClass::Client, Message::Forward(forward));

@@ -332,11 +332,8 @@ mod tests {
     fn only_server_errors_count_toward_error_total() {
         let requests = RequestMetrics::default();
         let invalid = RequestError::invalid_field("key", "is empty");
-        let condition_failed = RequestError::ConditionFailed {
-            operation_index: 0,
-            current: None,
-            cause: None,
-        };
+        let condition_failed =
+            RequestError::ConditionFailed { operation_index: 0, current: None, cause: None };
         let overloaded = RequestError::Overloaded { limit: "a limit", max: 1 };
         let down = RequestError::quorum_unavailable(2, 1);
         for error in [invalid, condition_failed, overloaded, down] {

@@ -24,6 +24,7 @@ use crate::machine::feed::FeedRead;
 use crate::machine::fetch::{
     FetchRequest, FetchStartState, FetchedData, FetchedRead, KeysToFetch, RowFetch,
 };
+use crate::machine::keys_read::visible_record;
 use crate::machine::overlay::GroupRows;
 use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Response};
 use crate::machine::range_fetch::RangeToFetch;
@@ -220,11 +221,12 @@ impl GroupReplica {
         let next = self.backlog.entries.front();
         missing.transaction_time_ms =
             next.and_then(|entry| self.machine.transaction_time_ms(entry));
-        missing.range = next.and_then(|entry| self.machine.range_read_by(entry)).map(|keys| {
-            let overlay = self.overlay.rows_in(self.id.keyspace, &keys);
-            let overlay = overlay.map(|(key, record)| (key.clone(), record.clone())).collect();
-            Box::new(RangeToFetch { keys, overlay })
-        });
+        missing.range =
+            next.and_then(|entry| self.machine.range_read_by(entry)).map(|(keys, size)| {
+                let overlay = self.overlay.rows_in(self.id.keyspace, &keys);
+                let overlay = overlay.map(|(key, record)| (key.clone(), record.clone())).collect();
+                Box::new(RangeToFetch { keys, size, overlay })
+            });
         if let Some(start) = self.fetches.start_command_fetch(self.overlay.published) {
             let request = FetchRequest::Rows(start, missing);
             effects.fetches.push(RowFetch { group: self.id, replica: self.replica, request });
@@ -275,7 +277,11 @@ impl GroupReplica {
                 effects.responses.push((read.requester, Err(sealed)));
                 continue;
             }
-            let response = try_serve_read(&self.row_view(store), &read, applied, &effects.values);
+            let rows = self.row_view(store);
+            let response = match &read.target {
+                ReadTarget::Keys(keys) => keys.try_serve(&rows, &self.machine),
+                _ => try_serve_read(&rows, &read, applied, &effects.values),
+            };
             match response.or_else(|error| self.serve_from_memory(&read.target, error)) {
                 Ok(response) => effects.responses.push((read.requester, Ok(response))),
                 Err(GroupError::NeedsPrefetch) => {
@@ -395,7 +401,7 @@ impl GroupReplica {
                         ReadTarget::Hash(_, hash) => {
                             hash.inline_fields(record, page, overlay, self.id)
                         }
-                        ReadTarget::Key(_) | ReadTarget::Range(_) => Ok(record),
+                        _ => Ok(record),
                     };
                     let record = record.map(inline).transpose()?.map(|record| {
                         let value =
@@ -403,6 +409,9 @@ impl GroupReplica {
                         RowData { value, ..record }
                     });
                     Ok(build_point_read_response(record, applied))
+                }
+                ReadTarget::Keys(keys) => {
+                    Ok(keys.serve_fetched(&self.overlay, keyspace, &self.machine))
                 }
                 ReadTarget::Range(range) => {
                     Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied)?)
@@ -497,17 +506,8 @@ impl GroupReplica {
     }
 }
 
-/// Builds the response to a point read. The value is omitted if it has expired according to the
-/// group's time. A tombstone behind the watermark is omitted, whether or not it is still stored.
 fn build_point_read_response(record: Option<RowData>, state: &AppliedState) -> GroupResponse {
-    let record = record.filter(|record| !state.tombstones.is_removed(record));
-    let record = record.map(|record| match record.is_expired(state.time_ms) {
-        // A tombstone's expiry time is only for watches. A reader would try to commit the expiry.
-        _ if record.value.is_none() => record.with_expiry(None),
-        true => RowData { value: None, ..record },
-        false => record,
-    });
-    let record = record.map(|record| state.access.apply_floor_to_record(record));
+    let record = visible_record(record, state);
     GroupResponse::Read { record, applied: state.position.index, revision: state.revision }
 }
 

@@ -188,10 +188,6 @@ impl Scope<'_> {
     /// Returns the operations and bytes that are charged before the request is executed.
     pub(super) fn cost(self) -> RequestCost {
         match self {
-            // Otherwise it could take the allowance that its write needs, on every attempt.
-            Scope::KeyValue(Request { operation: Operation::PrepareWrite { .. }, .. }) => {
-                RequestCost { operations: 0, bytes: 0 }
-            }
             Scope::KeyValue(_) => {
                 let mut cost = RequestCost { operations: 0, bytes: 0 };
                 self.for_each_key(&mut |key, value_bytes| {
