@@ -72,6 +72,15 @@ impl<'a> ParsedCommand<'a> {
         self.operation == QuorumOperation::Read(KeyRead::StringElement)
     }
 
+    /// Returns whether the command holds all fields or members while it matches them. Nothing
+    /// accounts for that memory, so such a command runs on its own.
+    fn is_scan(&self) -> bool {
+        matches!(
+            self.operation,
+            QuorumOperation::Read(KeyRead::ScanMembers | KeyRead::Hash(HashRead::Scan))
+        )
+    }
+
     fn parts(&self) -> impl Iterator<Item = KeyCommand<'a>> + use<'a> {
         let ParsedCommand { operation, arguments, .. } = *self;
         let groups = self.groups.clone();
@@ -94,7 +103,15 @@ pub(crate) async fn execute(database: &Database<'_>, units: &[Unit]) -> Vec<Resp
             && command.groups.len() == 1
             && !command.returns_array()
         {
-            pending.extend(command.parts());
+            if command.is_scan() {
+                execute_pipeline(database, &pending, &mut replies).await;
+                pending.clear();
+                for part in command.parts() {
+                    replies.push(Box::pin(execute_on_key(database, &part)).await);
+                }
+            } else {
+                pending.extend(command.parts());
+            }
             continue;
         }
         execute_pipeline(database, &pending, &mut replies).await;

@@ -25,8 +25,8 @@ pub const MAX_BATCH_BYTES: usize = 16 << 20;
 /// holds as many deletes as one call of a procedure.
 const MAX_LARGE_BATCH_KEY_BYTES: usize = 12 << 20;
 
-/// Like [`MAX_BATCH_BYTES`], for a large batch.
-const MAX_LARGE_BATCH_BYTES: usize = 1 << 30;
+/// Like [`MAX_BATCH_BYTES`], for a large batch. A slow disk must read this within a request's timeout.
+const MAX_LARGE_BATCH_BYTES: usize = 256 << 20;
 
 /// How much one command may delete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
