@@ -215,6 +215,11 @@ impl MemoryBudget {
     ) -> Result<(), ValueBudgetExceeded> {
         match response {
             GroupResponse::Read { record: Some(record), .. } => self.track_peer_record(record)?,
+            GroupResponse::ReadKeys { records, .. } => {
+                for record in records.iter_mut().flatten().flatten() {
+                    self.track_peer_record(record)?;
+                }
+            }
             GroupResponse::Proposed(reply) => {
                 *reply = self.force_track_reply(std::mem::take(reply));
             }
@@ -334,6 +339,20 @@ mod tests {
             let _held: Vec<_> = others.flat_map(fill).collect();
             assert!(pool.new_reservation().try_grow(8 << 20));
         }
+    }
+
+    #[test]
+    fn values_of_a_chunk_from_a_peer_are_charged() {
+        use coterie_core::types::{Revision, Version};
+
+        let budget = MemoryBudget::new(16 << 20);
+        let record = RowData::new(Version::NONE, Some(vec![0; 100 << 10].into()));
+        let records = vec![None, Some(None), Some(Some(record))];
+        let mut response = GroupResponse::ReadKeys { records, revision: Revision(1) };
+        assert!(budget.track_peer_response(&mut response).is_ok());
+        assert!(budget.values.used_bytes() >= 100 << 10);
+        drop(response);
+        assert_eq!(budget.values.used_bytes(), 0);
     }
 
     #[test]

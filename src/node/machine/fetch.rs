@@ -172,7 +172,7 @@ fn read_for_client(
     let page = match &mut read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
         ReadTarget::Keys(keys) => {
-            keys.fetch(store, group);
+            keys.fetch(store, group, values);
             ListPage { rows: Vec::new(), reached: None }
         }
         ReadTarget::Set(_, id) => read_member_rows(store, group, *id, record.as_ref())?,

@@ -1,7 +1,7 @@
 //! Reads the keys of a [chunk](coterie_core::kv::chunk), as of a single revision.
 //!
 //! A key that cannot be served at once is left out, so that it neither delays nor fails the others.
-//! The coordinator reads it on its own.
+//! The coordinator reads it on its own. The read ends at a value for which there is no memory.
 
 use coterie_core::kv::chunk::ReturnedBytes;
 use coterie_core::message::{GroupResponse, KeyRecord};
@@ -10,6 +10,7 @@ use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, RowData};
 use coterie_storage::store::Store;
 
+use crate::context::memory::MemoryBudget;
 use crate::machine::overlay::{GroupRows, RowOverlay};
 use crate::machine::state::GroupStateMachine;
 use crate::replica::group_rows::GroupError;
@@ -35,21 +36,28 @@ impl KeysRead {
         &self,
         rows: &GroupRows<'_>,
         machine: &GroupStateMachine,
+        values: &MemoryBudget,
     ) -> Result<GroupResponse, GroupError> {
         let mut may_block = false;
         let records = self.keys.iter().map_while(|key| {
             let read = rows.try_read_record(rows.group.keyspace, key);
             may_block = matches!(read, Ok(None));
-            (!may_block).then(|| read.ok().flatten())
+            match read {
+                Ok(record) => values.track_group_record(rows.group, record?).ok().map(Some),
+                Err(_) => Some(None),
+            }
         });
         let response = self.build_response(records, machine);
         if may_block { Err(GroupError::NeedsPrefetch) } else { Ok(response) }
     }
 
     /// Reads the stored rows. Blocks on the disk.
-    pub(crate) fn fetch(&mut self, store: &Store, group: GroupId) {
-        let read = |key| store.read_monotonic(group.data_location(), key).ok();
-        self.fetched = take_while_fitting(self.keys.iter().map(read)).collect();
+    pub(crate) fn fetch(&mut self, store: &Store, group: GroupId, values: &MemoryBudget) {
+        let read = |key: &Key| match store.read_monotonic(group.data_location(), key) {
+            Ok(record) => values.track_group_record(group, record).ok().map(Some),
+            Err(_) => Some(None),
+        };
+        self.fetched = take_while_fitting(self.keys.iter().map_while(read)).collect();
     }
 
     /// Serves the read after a [fetch](Self::fetch). The rows in the overlay take precedence.

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use coterie_core::kv::{Reply, RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Message, ReadKeys, ReadMode, ReplicaReadResult, RequestId};
+use coterie_core::message::{
+    DataOrVersion, Message, ReadKeys, ReadMode, ReplicaReadResult, RequestId,
+};
 use coterie_core::quorum::read::{ReadEffect, ReadQuorum};
 use coterie_core::types::{Key, KeyspaceId, NodeId};
 use futures_util::future::join_all;
@@ -98,9 +100,16 @@ impl Coordinator {
         let Ok(mut call) = self.calls.send(node, TrafficClass::Client, message) else {
             return Vec::new();
         };
-        match call.recv_reply().await {
-            Some(Message::ReadKeysReply(reply)) => reply.results,
-            _ => Vec::new(),
+        let Some(Message::ReadKeysReply(mut reply)) = call.recv_reply().await else {
+            return Vec::new();
+        };
+        let memory = &self.ownership.replica.admission.memory;
+        for result in &mut reply.results {
+            result.take_if(|found| match &mut found.record {
+                Some(DataOrVersion::Data(record)) => memory.track_peer_record(record).is_err(),
+                _ => false,
+            });
         }
+        reply.results
     }
 }

@@ -279,7 +279,7 @@ impl GroupReplica {
             }
             let rows = self.row_view(store);
             let response = match &read.target {
-                ReadTarget::Keys(keys) => keys.try_serve(&rows, &self.machine),
+                ReadTarget::Keys(keys) => keys.try_serve(&rows, &self.machine, &effects.values),
                 _ => try_serve_read(&rows, &read, applied, &effects.values),
             };
             match response.or_else(|error| self.serve_from_memory(&read.target, error)) {

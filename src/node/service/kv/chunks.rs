@@ -195,7 +195,7 @@ async fn execute(
         };
     }
     let keys = &combined.keys();
-    // The limit on requests bounds the memory of only one small value for each.
+    // Large values are charged as they arrive. The limit on requests covers only one small value.
     let bytes = MAX_CHUNK_BYTES.min(keys.len() * MAX_UNCOUNTED_VALUE_BYTES);
     let memory = &admitted.attached.groups.client.memory;
     let Ok(_memory) = memory.reserve_for_user(admitted.user, bytes, false) else { return Ok(()) };
