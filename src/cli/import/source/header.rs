@@ -133,7 +133,12 @@ impl TableArgs {
 /// Selects the header among `samples`, which has the first rows for each delimiter.
 fn find_header(samples: &[Vec<Sample>], key_columns: &[&str]) -> anyhow::Result<Layout> {
     let all = || samples.iter().flatten();
-    let matches = || all().filter(|row| key_columns.iter().all(|name| row.has_column(name)));
+    // A delimiter that a line does not contain must not turn all of its columns into one.
+    let is_unsplit = |row: &Sample| {
+        row.cells.len() == 1 && all().any(|other| other.line == row.line && other.cells.len() > 1)
+    };
+    let has_key = |row: &Sample| key_columns.iter().all(|name| row.has_column(name));
+    let matches = || all().filter(|row| has_key(row) && !is_unsplit(row));
     // A row with a single name may be a title that happens to equal the key's column.
     let rank = |row: &&Sample| {
         let width = row.filled_cells().count();
