@@ -440,7 +440,7 @@ fn snapshot_and_changes_add_up_to_the_current_data() {
     const KEYS: usize = 60;
     assert_detects_planted_bug(PlantedBug::WatchSnapshotIncludesLaterWrites, async || {
         let fixture = Fixture::new(2).await;
-        let value = Bytes::from(vec![b'v'; 8 << 10]);
+        let value = Bytes::from(vec![b'v'; 32 << 10]);
         fixture.apply(0..KEYS, Action::Put(value)).await;
         let mut token = fixture.watch(0, None, true).await.resume_token();
         let mut versions: BTreeMap<Key, Version> = BTreeMap::new();
