@@ -13,7 +13,7 @@ pub const CHUNK_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// A session caches this many results in full, so a retry after a change of the leader loses none.
 pub const MAX_CHUNK_OPERATIONS: usize = 128;
 
-/// The maximum size of the keys and values that a chunk carries, and of the values that it returns.
+/// The maximum size of the values that a chunk returns.
 pub const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Keeps the values that a replica returns for a chunk within [`MAX_CHUNK_BYTES`].

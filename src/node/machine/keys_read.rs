@@ -12,16 +12,9 @@ use coterie_storage::store::Store;
 
 use crate::context::memory::MemoryBudget;
 use crate::machine::overlay::{GroupRows, RowOverlay};
+use crate::machine::pending::KeysRead;
 use crate::machine::state::GroupStateMachine;
 use crate::replica::group_rows::GroupError;
-
-/// A read of several keys of a shard.
-#[derive(Debug)]
-pub(crate) struct KeysRead {
-    keys: Vec<Key>,
-    /// What the last fetch has found in the store.
-    fetched: Vec<KeyRecord>,
-}
 
 impl KeysRead {
     pub(crate) fn new(keys: Vec<Key>) -> KeysRead {

@@ -8,7 +8,7 @@ use coterie_core::collection::header::CollectionId;
 use coterie_core::listing::ListRange;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::{Shares, UserId};
-use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
+use coterie_core::message::{ForwardReply, GroupResponse, KeyRecord, Message, RequestId};
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::TransactionTable;
@@ -18,7 +18,6 @@ use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
 use crate::context::slots::{NoSlot, Slot, Slots};
-use crate::machine::keys_read::KeysRead;
 
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.
@@ -112,6 +111,14 @@ pub(crate) struct HashRead {
     pub(crate) names: BTreeSet<Bytes>,
     /// The record by whose header the rows are fetched. Until then, the record in the overlay, if any.
     pub(crate) record: Option<RowData>,
+}
+
+/// A read of several keys of a shard.
+#[derive(Debug)]
+pub(crate) struct KeysRead {
+    pub(super) keys: Vec<Key>,
+    /// What the last fetch has found in the store.
+    pub(super) fetched: Vec<KeyRecord>,
 }
 
 impl ReadTarget {

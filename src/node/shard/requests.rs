@@ -17,8 +17,7 @@ use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::CallOrigin;
-use crate::machine::keys_read::KeysRead;
-use crate::machine::pending::{HashRead, PendingRead, ReadTarget, Requester, Response};
+use crate::machine::pending::{HashRead, KeysRead, PendingRead, ReadTarget, Requester, Response};
 use crate::machine::rewrites::MAX_REWRITE_BYTES;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;

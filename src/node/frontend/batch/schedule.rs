@@ -6,12 +6,17 @@ use parking_lot::Mutex;
 use tokio::task::coop::consume_budget;
 
 use crate::frontend::executor::Executor;
+use crate::service::kv::chunks::{MAX_MEMBER_BYTES, PlannedChunk};
 
 /// Maximum number of items and chunks of one batch that run concurrently.
 ///
 /// This is high enough to keep every replica's group commit busy, and low enough that one batch
 /// cannot use all of `max_requests_in_flight`.
 pub(super) const MAX_CONCURRENCY: usize = 64;
+
+/// Maximum size of the chunks of one batch that are in flight, which is as much as their items could
+/// have on their own. Replicas can then report write pressure before the rest of a large batch arrives.
+const MAX_CHUNK_BYTES_IN_FLIGHT: usize = MAX_CONCURRENCY * MAX_MEMBER_BYTES;
 
 /// The progress of one item.
 pub(super) enum ItemState<T> {
@@ -29,20 +34,20 @@ enum Job {
 
 /// The items of a batch, each of which results in a `T`.
 pub(super) struct Schedule<T> {
-    /// The positions of the items of each chunk. No other item has one of their keys.
-    chunks: Vec<Vec<usize>>,
+    /// No other item has the key of an item in a chunk.
+    chunks: Vec<PlannedChunk>,
     states: Mutex<Vec<ItemState<T>>>,
 }
 
 impl<T> Schedule<T> {
-    pub(super) fn new(item_count: usize, chunks: Vec<Vec<usize>>) -> Schedule<T> {
+    pub(super) fn new(item_count: usize, chunks: Vec<PlannedChunk>) -> Schedule<T> {
         let states = (0..item_count).map(|_| ItemState::Waiting).collect();
         Schedule { chunks, states: Mutex::new(states) }
     }
 
     /// Returns the positions of the items of a chunk.
     pub(super) fn chunk(&self, number: usize) -> &[usize] {
-        &self.chunks[number]
+        &self.chunks[number].positions
     }
 
     pub(super) fn finish(&self, position: usize, output: T) {
@@ -82,17 +87,24 @@ impl<T> Schedule<T> {
                 })
             }
         });
-        for job in self.jobs() {
-            match job {
-                Job::Item(position) => executor.submit(vec![key_at(position)], job),
-                Job::Chunk(_) => executor.submit(Vec::new(), job),
+        let mut next_chunk = 0;
+        let mut free_bytes = MAX_CHUNK_BYTES_IN_FLIGHT;
+        let mut single_items = self.items_without_chunk();
+        loop {
+            while let Some(chunk) = self.chunks.get(next_chunk)
+                && chunk.bytes <= free_bytes
+            {
+                free_bytes -= chunk.bytes;
+                executor.submit(Vec::new(), Job::Chunk(next_chunk));
+                next_chunk += 1;
             }
-        }
-        while let Some(job) = executor.next_output().await {
+            for position in single_items.drain(..) {
+                executor.submit(vec![key_at(position)], Job::Item(position));
+            }
+            let Some(job) = executor.next_output().await else { return };
             if let Job::Chunk(number) = job {
-                for position in self.take_back_unserved(number) {
-                    executor.submit(Vec::new(), Job::Item(position));
-                }
+                free_bytes += self.chunks[number].bytes;
+                single_items = self.take_back_unserved(number);
             }
             // An item that is rejected immediately finishes without yielding to the scheduler.
             // Yield periodically, so that a batch of such items does not starve other tasks.
@@ -100,15 +112,13 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Returns the chunks and the other items, in the order of their first positions.
-    fn jobs(&self) -> Vec<Job> {
-        let positions = 0..self.states.lock().len();
-        let mut jobs: Vec<_> = positions.map(|position| Some(Job::Item(position))).collect();
-        for (number, positions) in self.chunks.iter().enumerate() {
-            positions.iter().for_each(|position| jobs[*position] = None);
-            jobs[positions[0]] = Some(Job::Chunk(number));
+    /// Returns the positions of the items that are in no chunk.
+    fn items_without_chunk(&self) -> Vec<usize> {
+        let mut positions: Vec<_> = (0..self.states.lock().len()).map(Some).collect();
+        for position in self.chunks.iter().flat_map(|chunk| &chunk.positions) {
+            positions[*position] = None;
         }
-        jobs.into_iter().flatten().collect()
+        positions.into_iter().flatten().collect()
     }
 
     fn mark_running(&self, number: usize) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 use coterie_core::shard::reply::TxnOpResult;
 
 use super::*;
+use crate::service::kv::chunks::PlannedChunk;
 
 const GET: Operation = Operation::Get { one: false };
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,10 +30,31 @@ async fn run_until_deadline<F: Future>(
     items.iter().zip(schedule.into_states()).map(|(item, state)| output_of(item, state)).collect()
 }
 
+fn chunk(positions: Vec<usize>, bytes: usize) -> PlannedChunk {
+    PlannedChunk { operations: positions.len(), positions, bytes }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_of_the_chunks_in_flight_are_bounded() {
+    let chunks = (0..40).map(|number| chunk(vec![number], 32 << 10)).collect();
+    let schedule = Schedule::new(40, chunks);
+    let running = Cell::new(0_usize);
+    let peak = Cell::new(0_usize);
+    let start_chunk = |_| async {
+        running.set(running.get() + 1);
+        peak.set(peak.get().max(running.get()));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        running.set(running.get() - 1);
+    };
+    schedule.run(|index| Key::from(index.to_string()), |_| async {}, start_chunk).await;
+    assert_eq!(peak.get(), 8);
+    assert!(schedule.into_states().iter().all(|state| matches!(state, ItemState::Finished(()))));
+}
+
 #[tokio::test(start_paused = true)]
 async fn items_that_a_chunk_does_not_serve_run_on_their_own() {
     let items = distinct_items(6, &Operation::Delete);
-    let schedule = Schedule::new(items.len(), vec![vec![0, 2, 3], vec![4, 5]]);
+    let schedule = Schedule::new(items.len(), vec![chunk(vec![0, 2, 3], 1), chunk(vec![4, 5], 1)]);
     let start_chunk = |number: usize| {
         let schedule = &schedule;
         async move {

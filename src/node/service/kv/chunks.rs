@@ -14,6 +14,13 @@ use crate::service::kv::{KvService, check_request};
 use crate::service::requests::{Admitted, DataRequest, ResolvedKeyspace, Scope, find_keyspace};
 use crate::telemetry::OperationKind;
 
+/// The maximum size of the keys and values of a chunk's requests. Write pacing releases a chunk at
+/// once, so a larger one could overrun an engine that is behind.
+const MAX_REQUEST_BYTES: usize = 32 << 10;
+
+/// A larger request gains little from a chunk, and runs on its own.
+pub(crate) const MAX_MEMBER_BYTES: usize = 4 << 10;
+
 /// A request for one key, among others of the same caller and keyspace.
 #[derive(Clone, Copy)]
 pub(crate) struct ChunkCandidate<'a> {
@@ -36,12 +43,14 @@ enum Replicas {
     Owners(ReplicaList<NodeId>),
 }
 
-/// A chunk that may get more requests.
+/// The candidates that form one chunk.
 #[derive(Default)]
-struct OpenChunk {
-    positions: Vec<usize>,
-    operations: usize,
-    bytes: usize,
+pub(crate) struct PlannedChunk {
+    /// Their positions, in ascending order.
+    pub(crate) positions: Vec<usize>,
+    pub(crate) operations: usize,
+    /// The size of their keys and values.
+    pub(crate) bytes: usize,
 }
 
 /// The requests of one chunk.
@@ -73,8 +82,7 @@ impl Chunk {
 }
 
 impl KvService {
-    /// Groups requests with these `options` into chunks, and returns the positions of each chunk's
-    /// requests.
+    /// Groups requests with these `options` into chunks, in the order of their first positions.
     ///
     /// A key that occurs twice is in no chunk, so chunks can run in any order. A keyspace with a rate
     /// limit gets none, because the limit admits or rejects each request separately.
@@ -82,7 +90,7 @@ impl KvService {
         &self,
         candidates: &[ChunkCandidate<'_>],
         options: &RequestOptions,
-    ) -> Vec<Vec<usize>> {
+    ) -> Vec<PlannedChunk> {
         let mut chunks = Vec::new();
         let attached = self.requests.cluster.attached();
         let Some(attached) = attached.filter(|_| candidates.len() > 1 && can_be_shared(options))
@@ -112,7 +120,7 @@ impl KvService {
         for candidate in candidates {
             is_repeated.entry(candidate.key).and_modify(|it| *it = true).or_insert(false);
         }
-        let mut open = BTreeMap::<ChunkClass, OpenChunk>::new();
+        let mut open = BTreeMap::<ChunkClass, PlannedChunk>::new();
         for (position, &ChunkCandidate { key, operation }) in candidates.iter().enumerate() {
             let Some(operation) = operation.filter(|_| !is_repeated[key]) else { continue };
             let (operations, value_bytes) = match operation {
@@ -121,22 +129,23 @@ impl KvService {
                 _ => continue,
             };
             let bytes = key.as_bytes().len() + value_bytes;
-            if bytes > MAX_CHUNK_BYTES / 2 || self.requests.check_sizes(key, value_bytes).is_err() {
+            if bytes > MAX_MEMBER_BYTES || self.requests.check_sizes(key, value_bytes).is_err() {
                 continue;
             }
             let Some(class) = class_of(key, operation) else { continue };
             let chunk = open.entry(class).or_default();
             if chunk.operations + operations > MAX_CHUNK_OPERATIONS
-                || chunk.bytes + bytes > MAX_CHUNK_BYTES
+                || chunk.bytes + bytes > MAX_REQUEST_BYTES
             {
-                chunks.push(std::mem::take(chunk).positions);
+                chunks.push(std::mem::take(chunk));
             }
             chunk.positions.push(position);
             chunk.operations += operations;
             chunk.bytes += bytes;
         }
-        chunks.extend(open.into_values().map(|chunk| chunk.positions));
-        chunks.retain(|positions| positions.len() > 1);
+        chunks.extend(open.into_values());
+        chunks.retain(|chunk| chunk.positions.len() > 1);
+        chunks.sort_unstable_by_key(|chunk| chunk.positions[0]);
         chunks
     }
 
