@@ -5,7 +5,8 @@ use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{Epoch, Expiry};
 
 use super::*;
-use crate::StorageOptions;
+use crate::engine_dir::EngineDir;
+use crate::{EngineKind, StorageOptions};
 
 fn key(number: u32) -> Key {
     Key::from(format!("{number:06}"))
@@ -106,15 +107,21 @@ fn index_is_loaded_after_a_listing_has_missed_it() {
     assert_eq!(count_reads(), 0);
 }
 
+/// The limit is checked between batches, whose size only the on-disk engines bound.
 #[test]
 fn keys_only_page_outside_of_the_index_ends_after_16_mib_of_values() {
-    let (engine, store) = store_with_instrumented_engine();
-    write(&store, 0..200, 1, &record(1, 1, Some(&"v".repeat(128 << 10))));
-    flush(&store);
-    let store = Store::new(engine).unwrap();
-    let page = store.list(KEYSPACE, &partitions(1), &first_keys(1000)).unwrap();
-    assert!((128..150).contains(&page.rows.len()), "{} rows", page.rows.len());
-    assert_eq!(page.reached.as_ref(), page.rows.last().map(|(key, _)| key));
+    for kind in [EngineKind::Sled, EngineKind::Lsm] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StorageOptions { engine: Some(kind), ..StorageOptions::default() };
+        let engine = EngineDir::new(dir.path(), options).unwrap().open().unwrap();
+        let store = Store::new(Arc::clone(&engine)).unwrap();
+        write(&store, 0..160, 1, &record(1, 1, Some(&"v".repeat(128 << 10))));
+        flush(&store);
+        let store = Store::new(engine).unwrap();
+        let page = store.list(KEYSPACE, &partitions(1), &first_keys(1000)).unwrap();
+        assert!((128..150).contains(&page.rows.len()), "{kind:?}: {} rows", page.rows.len());
+        assert_eq!(page.reached.as_ref(), page.rows.last().map(|(key, _)| key));
+    }
 }
 
 #[test]

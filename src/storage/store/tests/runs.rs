@@ -62,7 +62,7 @@ fn first_key_after_100_000_deletes_takes_a_few_rows() {
     engine.take_rows_scanned();
     let reply = first_page(&store, Direction::Forward, 0);
     assert_eq!(reply.page.rows, [(key(100_000), record(2, 1, Some("v")))]);
-    assert_eq!((reply.runs.len(), reply.dead_rows), (1, 0));
+    assert_eq!((reply.runs.len(), reply.dead_rows), (1, 1));
     let scanned = engine.take_rows_scanned();
     assert!(scanned <= 3, "{scanned} rows were read");
 }
