@@ -123,7 +123,9 @@ impl Raft {
         let round = leader_state.rounds.latest_round();
         for (&to, peer) in &mut leader_state.peers {
             while peer.should_send_append(last) || peer.needs_commit_notice(commit) {
-                let max_bytes = self.options.max_append_bytes;
+                // After a snapshot, the probe has at most one entry. If the snapshot has failed, the
+                // entries are rejected, and on a slow link they would only hold up the heartbeats.
+                let max_bytes = if peer.needs_snapshot { 0 } else { self.options.max_append_bytes };
                 let Some(append) = build_append(&self.log, peer.next, round, max_bytes) else {
                     // The entries that the peer needs have been compacted. Pause replication, and
                     // ask the caller to read them or to send a snapshot.

@@ -157,6 +157,19 @@ fn leader_after_failed_snapshot() -> Raft {
 }
 
 #[test]
+fn probe_after_a_failed_snapshot_has_one_entry() {
+    let mut raft = leader_after_failed_snapshot();
+    for command in ["a", "b"] {
+        raft.propose(Bytes::from(command)).unwrap();
+    }
+    raft.tick(raft.next_timer_deadline());
+    run_until_idle(&mut raft);
+    let body = Body::HeartbeatReply { round: 3, last: LogIndex(1) };
+    let probes = deliver_and_collect_replies(&mut raft, 3, 2, body);
+    assert!(matches!(&probes[0].body, Body::Append(append) if append.entries.len() == 1));
+}
+
+#[test]
 fn failed_snapshot_is_retried_if_still_needed() {
     let mut raft = leader_after_failed_snapshot();
     raft.step(Message {
