@@ -10,14 +10,13 @@ use crate::setup::{FIRST_QUIET_SEED, MIXED_LEASE_SEEDS};
 const MAX_PLANTED_SEEDS: u64 = 200;
 
 /// The planted bugs in the core and its test driver, except for those in the lists below.
-const ALL: [PlantedBug; 20] = [
+const ALL: [PlantedBug; 19] = [
     PlantedBug::CommitBeforeMajority,
     PlantedBug::VoteByIndexOnly,
     PlantedBug::CommitEarlierTerm,
     PlantedBug::ReadIndexWithoutOwnTerm,
     PlantedBug::ReadIndexWithoutQuorum,
     PlantedBug::WitnessOfAnyTerm,
-    PlantedBug::WitnessWithoutQuorum,
     PlantedBug::VoteBeforeSync,
     PlantedBug::AckBeforeSync,
     PlantedBug::LeaseAfterTransfer,

@@ -1,6 +1,8 @@
 //! Tests of read index, leases and freshness (Ongaro 2014, section 6.4).
 
+use super::group::TestGroup;
 use super::*;
+use crate::planted::PlantedBug;
 use crate::raft::reads::ConfirmedRead;
 use crate::raft::{Freshness, LeaderRequestError, Ready, Witness};
 
@@ -112,6 +114,29 @@ fn witness_confirms_a_read_only_if_it_completes_a_quorum_in_the_current_term() {
     let mut elected = replica_with_log_terms(&[1]);
     let term = elect_as_leader(&mut elected);
     assert_eq!(read_index(&elected, 2, term), None, "nothing is committed in this term");
+}
+
+#[test]
+fn leader_and_witness_in_a_minority_serve_no_stale_read() {
+    let mut group = TestGroup::with_voters(&[1, 2, 3, 4, 5]);
+    let leader = group.run_until_leader_is_elected();
+    let follower = leader % 5 + 1;
+    // Both hang, and therefore do not notice that the others elect a leader and commit its entry.
+    let set_up = |group: &mut TestGroup, is_up| {
+        for replica in [leader, follower] {
+            group.members.get_mut(&replica).unwrap().is_up = is_up;
+        }
+    };
+    set_up(&mut group, false);
+    group.run_until_leader_is_elected();
+    set_up(&mut group, true);
+    let witness = group.raft(follower).witness().expect("it still follows the old leader");
+    assert_eq!(group.raft(leader).read_index_with_witness(witness), None);
+
+    PlantedBug::set(Some(PlantedBug::WitnessWithoutQuorum));
+    let index = group.raft(leader).read_index_with_witness(witness);
+    PlantedBug::set(None);
+    assert!(index.is_some_and(|index| index < group.last_committed_index()), "{index:?}");
 }
 
 #[test]

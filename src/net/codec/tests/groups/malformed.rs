@@ -29,7 +29,7 @@ fn raft_entry_without_index_term_or_payload_is_rejected() {
 #[test]
 fn incomplete_raft_message_is_rejected() {
     assert_eq!(decode_error_for_body(&[]), "RaftMessage.body is missing");
-    assert_eq!(decode_error_for_body(&[8]), "RaftMessage.body has unknown value 8");
+    assert_eq!(decode_error_for_body(&[9]), "RaftMessage.body has unknown value 9");
     assert_eq!(decode_error_for_body(&[0]), "LogPosition.index is missing");
     assert_eq!(decode_error_for_body(&[1, 1]), "AppendReply.outcome is missing");
     assert_eq!(decode_error_for_body(&[2, 1, 1]), "Heartbeat.fresh_commit is missing");
