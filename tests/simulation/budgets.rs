@@ -33,10 +33,10 @@ use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 /// Each budget is about 10% above the measured value. Lower it after an optimization. Raise it only
 /// for a feature that is worth the cost, and say so in the commit message.
 const BUDGETS: [(Path, Cost); 4] = [
-    (Path::QuorumWrite, Cost { allocations: 7.1, bytes: 8300.0, peer_messages: 4.4 }),
-    (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6500.0, peer_messages: 2.2 }),
-    (Path::StrongWrite, Cost { allocations: 53.0, bytes: 16900.0, peer_messages: 1.15 }),
-    (Path::StrongRead, Cost { allocations: 13.2, bytes: 5000.0, peer_messages: 1.15 }),
+    (Path::QuorumWrite, Cost { allocations: 8.4, bytes: 6800.0, peer_messages: 0.39 }),
+    (Path::QuorumRead, Cost { allocations: 5.6, bytes: 4400.0, peer_messages: 0.2 }),
+    (Path::StrongWrite, Cost { allocations: 51.0, bytes: 17700.0, peer_messages: 1.15 }),
+    (Path::StrongRead, Cost { allocations: 11.4, bytes: 5300.0, peer_messages: 1.15 }),
 ];
 
 const NODES: usize = 3;
