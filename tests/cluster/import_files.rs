@@ -87,7 +87,7 @@ fn json_output_has_large_counters_as_text() {
     let node = &cluster.nodes[0];
     let total = "9007199254740993";
     let json = |command: &str| -> Value {
-        serde_json::from_str(&run_ok(node, &format!("--json {command}"), "")).expect("JSON")
+        serde_json::from_str(&run_ok(node, &format!("--output json {command}"), "")).expect("JSON")
     };
     run_ok(node, "keyspace create records --merge record", "");
     let updated = json(&format!("update -k records k --incr n={total}"));
