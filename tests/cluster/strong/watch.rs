@@ -380,8 +380,7 @@ fn cli_watch_waits_for_a_majority() {
     let mut watch = WatchProcess::spawn(&cluster.nodes[0], &["-k", NAME, "--json", "--timeout=1s"]);
     assert_eq!(watch.next_event()["event"], "created");
     let mut diagnostics = BufReader::new(watch.child.stderr.take().expect("piped")).lines();
-    cluster.nodes.iter_mut().for_each(NodeProcess::kill);
-    cluster.nodes[0].start();
+    cluster.nodes[1..].iter_mut().for_each(NodeProcess::kill);
     let warning = diagnostics.next().expect("a warning").expect("text");
     assert!(warning.contains("retrying"), "{warning}");
     cluster.nodes[1].start();
