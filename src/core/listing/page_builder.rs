@@ -73,8 +73,12 @@ impl<T> PageBuilder<T> {
     pub fn next_read(&mut self, source: usize) -> Option<ListRange> {
         let ListRange { direction, max_rows, max_bytes, .. } = self.range;
         let sources = self.sources.len() as u32;
+        // Keys are hashed to sources, so a large share deviates from the mean by about its root.
+        let mean_rows = max_rows / sources;
+        let likely_rows = mean_rows.saturating_add(3 * mean_rows.isqrt());
+        let share_rows = (max_rows.saturating_mul(3) / 2 / sources).min(likely_rows.max(16));
         let mut read = ListRange {
-            max_rows: (max_rows.saturating_mul(3) / 2 / sources + 2).min(max_rows),
+            max_rows: share_rows.saturating_add(2).min(max_rows),
             max_bytes: (max_bytes / sources).saturating_mul(2).max(MIN_SHARE_BYTES).min(max_bytes),
             ..self.range.clone()
         };
