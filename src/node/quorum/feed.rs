@@ -21,11 +21,12 @@ use coterie_core::quorum::feed::{
 use coterie_core::quorum::gate::{Operation, Origin, Permit, Request};
 use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES,
-    RowData, Timestamp,
+    Epoch, Incarnation, Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId,
+    ROW_OVERHEAD_BYTES, RowData, Timestamp,
 };
 use coterie_storage::store::{Store, StoreError};
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::context::env::run_blocking;
 use crate::context::slots::Slots;
@@ -51,6 +52,10 @@ const MAX_LISTED_ROWS: u32 = 1024;
 /// This limits the cost of watching a busy log. Any other change is read at once.
 pub(crate) const BUSY_LOG_PAUSE: Duration = Duration::from_millis(2);
 
+/// The delay of the response to a long poll that another one has superseded. If its sender is still
+/// waiting after all, the two pollers then take turns instead of spinning.
+const SUPERSEDED_POLL_DELAY: Duration = Duration::from_millis(100);
+
 /// How long a listing waits for this node to learn the floors that the watch knows.
 const LIST_WAIT: Duration = Duration::from_secs(1);
 
@@ -63,6 +68,9 @@ pub(crate) struct FeedService {
     calls: Arc<PeerCalls>,
     pending: Slots,
     read_permits: Semaphore,
+    /// Ends the latest long poll of each node and keyspace. A node needs only one, so an earlier one
+    /// belongs to watches that were closed.
+    long_polls: Mutex<BTreeMap<(NodeId, KeyspaceId), oneshot::Sender<()>>>,
 }
 
 impl FeedService {
@@ -72,6 +80,7 @@ impl FeedService {
             calls: Arc::clone(calls),
             pending: Slots::default(),
             read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+            long_polls: Mutex::default(),
         }
     }
 
@@ -118,7 +127,7 @@ impl FeedService {
         };
         let service = Arc::clone(self);
         self.ownership.tasks.spawn_until_stop(async move {
-            respond(service.serve(Arc::new(request)).await);
+            respond(service.serve(from, Arc::new(request)).await);
             drop(slot);
         });
     }
@@ -130,7 +139,18 @@ impl FeedService {
         build_reply(row.record.clone(), receipt, keyspace, &row.key, &Default::default(), wall_ms)
     }
 
-    async fn serve(&self, request: Arc<FeedRequest>) -> FeedResult {
+    /// Registers the long poll of `node` for a keyspace. The receiver resolves when the next one
+    /// arrives.
+    fn register_long_poll(&self, node: NodeId, keyspace: KeyspaceId) -> oneshot::Receiver<()> {
+        let (sender, superseded) = oneshot::channel();
+        let mut polls = self.long_polls.lock();
+        if polls.insert((node, keyspace), sender).is_none() {
+            polls.retain(|_, sender| !sender.is_closed());
+        }
+        superseded
+    }
+
+    async fn serve(&self, from: NodeId, request: Arc<FeedRequest>) -> FeedResult {
         let OwnershipCheckedReplica { env, topology, .. } = &*self.ownership;
         let (mut after, known_epoch) = match request.query {
             FeedQuery::Poll { after, epoch } => (after, epoch),
@@ -143,46 +163,75 @@ impl FeedService {
             }
         }
         let deadline = env.now() + WATCH_WAIT;
+        // A new epoch is reported at once, so that the marks keep up with the floors.
+        let epoch = topology.load().epoch;
+        if let Some((incarnation, position)) = after.as_mut()
+            && known_epoch == Some(epoch)
+        {
+            let superseded = self.register_long_poll(from, request.target.keyspace);
+            tokio::select! { biased;
+                _ = superseded => env.sleep_until(env.now() + SUPERSEDED_POLL_DELAY).await,
+                () = self.wait_for_watched_change(&request, *incarnation, position) => {}
+                _ = topology.wait_for_newer_epoch(epoch, &**env, deadline) => {}
+            }
+        }
         loop {
             let mut read = self.start_read(&request).await?;
-            let epoch = read.topology.epoch;
             let incarnation = read.log.header.incarnation;
             if let Some((_, position)) = after.filter(|(other, _)| *other == incarnation) {
                 read.position = position;
             }
-            // A new epoch is reported at once, so that the marks keep up with the floors.
-            let may_wait = known_epoch == Some(epoch) && env.now() < deadline;
-            if may_wait && (read.position == read.log.end || !knows_marks(&read.topology, &request))
-            {
-                tokio::select! { biased;
-                    () = self.wait_for_change(&read) => {}
-                    _ = topology.wait_for_newer_epoch(epoch, &**env, deadline) => {}
-                }
-                continue;
-            }
-            let Some(page) = self.read_page(read, deadline).await? else { continue };
-            if !may_wait || !page.rows.is_empty() || page.gap.is_some() || page.position != page.end
-            {
+            if let Some(page) = self.read_page(read, deadline).await? {
                 return Ok(page);
             }
-            after = Some((incarnation, page.position));
-            env.sleep_until(env.now() + BUSY_LOG_PAUSE).await;
         }
     }
 
-    /// Waits until the log has grown since `read` was started, or has applied another topology.
-    async fn wait_for_change(&self, read: &PageRead) {
-        let journal = &self.ownership.replica.committer.journal;
+    /// Advances `position` past the entries of unwatched keys, until the log has anything else to
+    /// report. Unlike a page, this costs nothing for each watched partition. It is cancel safe.
+    async fn wait_for_watched_change(
+        &self,
+        request: &Arc<FeedRequest>,
+        incarnation: Incarnation,
+        position: &mut LogPosition,
+    ) {
+        let OwnershipCheckedReplica { env, replica, .. } = &*self.ownership;
+        let journal = &replica.committer.journal;
+        let keyspace = request.target.keyspace;
         loop {
             let changed = journal.changed.notified();
-            let is_unchanged =
-                journal.get(read.request.target.keyspace).is_some_and(|(log, topology)| {
-                    log.end == read.log.end && Arc::ptr_eq(&topology, &read.topology)
-                });
-            if !is_unchanged {
+            let log = journal.get(keyspace).map(|(log, _)| log).filter(|log| {
+                log.has_feed
+                    && log.header.disabled_in == request.disabled_in
+                    && log.header.incarnation == incarnation
+            });
+            let Some(log) = log else { return };
+            let end = log.end;
+            if *position == end {
+                changed.await;
+                continue;
+            }
+            let store = Arc::clone(&replica.store);
+            let after = *position;
+            let permit = self.read_permits.acquire().await;
+            let read = move || log.rows_after(&store, keyspace, after);
+            let log_rows = run_blocking(&**env, read).await.unwrap_or_default();
+            drop(permit);
+            if log_rows.is_empty() {
                 return;
             }
-            changed.await;
+            for row in log_rows {
+                let mut keys = row.entries_after(*position).map(|(_, (key, _))| key);
+                if keys.any(|key| request.target.selection.contains(key))
+                    || !row.continues_from(*position)
+                {
+                    return;
+                }
+                *position = row.last;
+            }
+            if *position == end {
+                env.sleep_until(env.now() + BUSY_LOG_PAUSE).await;
+            }
         }
     }
 

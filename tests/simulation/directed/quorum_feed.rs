@@ -521,6 +521,27 @@ fn change_is_delivered_without_waiting_for_a_timer() {
     });
 }
 
+#[test]
+fn closed_watches_leave_one_poll_waiting_on_each_node() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, UNTRIMMED).await;
+        fixture.cluster.network.start_capture();
+        for _ in 0..4 {
+            fixture.consumer.follow(0, Duration::from_secs(1), || false).await;
+        }
+        let mut waiting = BTreeSet::new();
+        for sent in fixture.cluster.network.finish_capture() {
+            match sent.message {
+                Message::Feed(poll) if sent.to == 1 => waiting.insert(poll.request),
+                Message::FeedReply(reply) if sent.from == 1 => waiting.remove(&reply.request),
+                _ => false,
+            };
+        }
+        assert_eq!(waiting.len(), 1);
+        fixture.cluster.shut_down();
+    });
+}
+
 /// The replicas differ after the first page, so that only the comparison of digests finds the changes.
 #[test]
 fn snapshot_fetches_values_once_unless_the_replicas_differ() {
