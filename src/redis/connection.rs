@@ -457,6 +457,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 self.buffer = BytesMut::new();
             }
             self.read_into_buffer().await?;
+            // Each batch costs round trips, so take the rest of a pipeline that has filled the
+            // buffer, as far as it has arrived. If the input has ended, the next read reports that.
+            while self.read_bytes > READ_SIZE_RANGE.0
+                && self.buffer.len() < MAX_PIPELINE_READ_BYTES
+                && matches!(self.read_into_buffer().now_or_never(), Some(Ok(())))
+            {}
         }
         Ok(())
     }
@@ -727,6 +733,22 @@ mod tests {
         let mut share = ByteBudget::new(budget_bytes).new_reservation();
         let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;
         matches!(input.expect("a valid command"), Input::Discarded { .. })
+    }
+
+    #[tokio::test]
+    async fn pipeline_that_exceeds_the_first_read_is_one_batch() {
+        let command = format!("*2\r\n$4\r\nECHO\r\n$200\r\n{}\r\n", "x".repeat(200));
+        let mut socket = RespConnection {
+            port: port(),
+            stream: std::io::Cursor::new(command.repeat(100).into_bytes()),
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
+        };
+        let mut share = ByteBudget::unlimited().new_reservation();
+        let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;
+        assert!(matches!(input, Ok(Input::Commands(commands)) if commands.len() == 100));
     }
 
     #[tokio::test]
