@@ -85,12 +85,36 @@ impl WriterTable {
 }
 
 pub(super) fn encode_row(row: &CrdtRow) -> Bytes {
-    let mut out = vec![FORMAT_VERSION];
+    let mut out = Vec::with_capacity(estimate_row_bytes(row));
+    out.put_u8(FORMAT_VERSION);
     out.put_u16(row.height);
     put_clock(&mut out, &row.clock);
     put_entries(&mut out, &row.entries, &row.clock);
     // The row may stay in a memtable, which is charged only for its length.
     Bytes::from(out.into_boxed_slice())
+}
+
+/// Returns about the size of a row's encoding. A large buffer that grows step by step would be
+/// copied each time, to pages that the OS must clear first.
+fn estimate_row_bytes(row: &CrdtRow) -> usize {
+    // The tag, the dot and two lengths.
+    const ENTRY_BYTES: usize = 1 + DOT_BYTES + 2 * size_of::<u32>();
+    let mut bytes = ROW_HEADER_BYTES + 2 * size_of::<u32>() + row.clock.0.len() * size_of::<Dot>();
+    let mut previous: Option<&Entry> = None;
+    for entry in &row.entries {
+        bytes += ENTRY_BYTES + entry.content_bytes();
+        if previous.is_none_or(|previous| previous.field != entry.field) {
+            bytes += entry.field.len();
+        }
+        if previous.is_none_or(|previous| previous.generation != entry.generation) {
+            bytes += size_of::<Generation>();
+        }
+        if matches!(entry.payload, Payload::Offset(_)) {
+            bytes += size_of::<Offset>();
+        }
+        previous = Some(entry);
+    }
+    bytes
 }
 
 pub(super) fn decode_row(mut bytes: Bytes) -> Result<CrdtRow, CrdtDecodeError> {
