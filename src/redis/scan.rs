@@ -186,6 +186,11 @@ pub(crate) async fn random_key(database: &Database<'_>) -> RespResult {
 pub(crate) async fn count_keys(database: &Database<'_>) -> RespResult {
     if database.layout.mode == Mode::Strong {
         authorize_all_keys(database, "dbsize", false)?;
+        if database.layout.shard_count() > 1 {
+            let listing = &database.client.node.listing;
+            let wait = || listing.wait_for_transactions(database.options.clone());
+            database.client.unless_abandoned(wait).await.map_err(read_error_reply)?;
+        }
         let mut calls = Vec::new();
         for shard in partition_ids(database.layout.shard_count()) {
             calls.push(shard::execute_one(database, shard, bare_command("dbsize")));

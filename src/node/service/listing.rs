@@ -164,6 +164,30 @@ impl<'r> RangeContext<'r> {
     }
 }
 
+/// Reads the first key within `bounds` in each shard of a strong keyspace.
+async fn read_first_keys(admitted: Admitted<'_>, bounds: &KeyBounds) -> Result<(), RequestError> {
+    let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else { return Ok(()) };
+    let strong = admitted.strong_coordinator(keyspace);
+    let range = ListRange {
+        keys: bounds.to_range(),
+        direction: Direction::Forward,
+        max_rows: 1,
+        max_bytes: MAX_LIST_PAGE_BYTES,
+        keys_only: true,
+    };
+    let partitioning = admitted.keyspace.partitioning(admitted.attached);
+    for shards in partitioning.partitions_for_range(&range.keys).chunks(MAX_CONCURRENT_SHARDS) {
+        let mut reads = FuturesUnordered::new();
+        for shard in shards {
+            reads.push(strong.list(*shard, range.clone(), admitted.options(), admitted.deadline));
+        }
+        while let Some(page) = reads.next().await {
+            page?;
+        }
+    }
+    Ok(())
+}
+
 /// Lists the keys of a keyspace.
 pub struct ListingService {
     pub(super) local: Arc<LocalNode>,
@@ -197,6 +221,18 @@ impl ListingService {
         options: RequestOptions,
     ) -> Result<KeyPage, RequestError> {
         self.serve(ListRequest { keys_only: true, ..request }, options, MAX_KEY_PAGE_ROWS).await
+    }
+
+    /// Waits until each shard has applied the transactions across shards that have been acknowledged.
+    /// A read of a range does so, but not for later transactions, which therefore cannot starve it.
+    ///
+    /// # Errors
+    /// Fails if any shard cannot be read.
+    pub async fn wait_for_transactions(&self, options: RequestOptions) -> Result<(), RequestError> {
+        let bounds = &KeyBounds::default();
+        let scope = Scope::Range { bounds, access: DataAccess::READ };
+        let described = DataRequest { operation: OperationKind::List, options: &options, scope };
+        self.requests.serve(&described, |admitted| read_first_keys(admitted, bounds)).await
     }
 
     async fn serve(

@@ -106,6 +106,10 @@ fn check_creation_on_first_use(cluster: &Cluster) {
 
 fn check_commands_across_shards(node: &NodeProcess) {
     let mut client = connect(node, "1");
+    for _ in 0..10 {
+        let replies = client.pipeline("MSET a 1 b 1 c 1 d 1; DBSIZE; DEL a b c d; DBSIZE");
+        assert_eq!(replies, "OK; 4; 4; 0");
+    }
     let cases = [
         ("MSET a 1 b 2 c 3 d 4; RPUSH e x; MGET a b c d e f", "OK; 1; [1 2 3 4 nil nil]"),
         ("MSETNX f 1 g 2 h 3 a 4; EXISTS f g h a a; MSETNX f 1 g 2 h 3", "0; 2; 1"),
