@@ -74,6 +74,9 @@ fn csv_export_tells_a_missing_field_from_an_empty_one() {
         run_ok(node, &format!("keyspace create {name} {mode}"), "");
         run_ok(node, &format!("import -k {name}{option} --key id"), input);
         run_ok(node, &format!("put -k {name} plain text"), "");
+        if name != "documents" {
+            run_ok(node, &format!("update -k {name} blank --set a="), "");
+        }
         let csv = run_ok(node, &format!("export -k {name} --format csv"), "");
         run_ok(node, &format!("keyspace create {name}-copy {mode}"), "");
         run_ok(node, &format!("import -k {name}-copy"), &csv);

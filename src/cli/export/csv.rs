@@ -13,8 +13,8 @@ use serde_json::Value;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::source::document::parse_object;
 use crate::cli::import::source::spreadsheet::{
-    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, MAX_COLUMNS, OWN_COLUMNS, TYPE_COLUMN,
-    VALUE_COLUMN, escape_cell,
+    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, MAX_COLUMNS, OWN_COLUMNS, RECORD_TYPE,
+    TYPE_COLUMN, VALUE_COLUMN, escape_cell,
 };
 use crate::cli::row_format::{fields_json, format_row};
 
@@ -197,7 +197,11 @@ fn record_cells(row: &Row) -> Result<Vec<NamedCell>, Unsupported> {
         counter_or_set => Ok((name.clone(), counter_or_set.to_string())),
     };
     let cells = fields.as_object().into_iter().flatten().map(to_cell);
-    check_names(cells.collect::<Result<_, Unsupported>>()?)
+    let mut cells = check_names(cells.collect::<Result<_, Unsupported>>()?)?;
+    if cells.iter().all(|(_, text)| text.is_empty()) {
+        cells.push((TYPE_COLUMN.to_owned(), RECORD_TYPE.to_owned()));
+    }
+    Ok(cells)
 }
 
 /// Splits a value into cells, if it is a JSON object that is not all empty cells.

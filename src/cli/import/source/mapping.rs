@@ -11,7 +11,7 @@ use coterie_proto::states::KeyspaceKind;
 use super::document::{Cell, Document, Member, excerpt, find_cell, require_cell, write_object};
 use super::expiry::{ExpiryFormat, parse_expiry};
 use super::spreadsheet::{
-    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, TYPE_COLUMN, VALUE_COLUMN,
+    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, RECORD_TYPE, TYPE_COLUMN, VALUE_COLUMN,
 };
 use super::template::KeyTemplate;
 use crate::cli::failure::{Failure, Result};
@@ -118,9 +118,9 @@ impl Mapping {
         let mut stores_fields = self.stores_fields;
         if is_exported {
             remove_absent_fields(&mut members)?;
-            let is_hash = take_exported_type(&mut members)?;
-            stores_fields |= is_hash;
-            value = value.or(take_exported_value(&mut members)?.filter(|_| !is_hash));
+            let row_type = take_exported_type(&mut members)?;
+            stores_fields |= row_type == Some(HASH_TYPE);
+            value = value.or(take_exported_value(&mut members)?.filter(|_| row_type.is_none()));
         }
         let content = match value {
             Some(value) => Content::Value(value),
@@ -164,15 +164,16 @@ fn remove_absent_fields(members: &mut Vec<Member<'_>>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the column in which a CSV export marks hashes, and returns whether the row is one.
-fn take_exported_type(members: &mut Vec<Member<'_>>) -> anyhow::Result<bool> {
+/// Removes the column in which a CSV export marks hashes and records, and returns the mark.
+fn take_exported_type(members: &mut Vec<Member<'_>>) -> anyhow::Result<Option<&'static str>> {
     let Some(index) = members.iter().position(|member| member.name == TYPE_COLUMN) else {
-        return Ok(false);
+        return Ok(None);
     };
     match &*members.remove(index).cell.text()? {
-        "" => Ok(false),
-        HASH_TYPE => Ok(true),
-        other => bail!("{TYPE_COLUMN} must be {HASH_TYPE:?} or empty, not {}", excerpt(other)),
+        "" => Ok(None),
+        HASH_TYPE => Ok(Some(HASH_TYPE)),
+        RECORD_TYPE => Ok(Some(RECORD_TYPE)),
+        other => bail!("{TYPE_COLUMN} must be hash, record or empty, not {}", excerpt(other)),
     }
 }
 

@@ -9,9 +9,11 @@ pub(in crate::cli) const KEY_COLUMN: &str = "coterie_key";
 /// Has the values that are not split into columns.
 pub(in crate::cli) const VALUE_COLUMN: &str = "coterie_value";
 pub(in crate::cli) const EXPIRY_COLUMN: &str = "coterie_expires_at";
-/// Has [`HASH_TYPE`] in the row of a hash, which would otherwise return as a document.
+/// Has [`HASH_TYPE`] in the row of a hash, which would otherwise return as a document, and
+/// [`RECORD_TYPE`] in that of a record with only empty fields, which looks like an empty value.
 pub(in crate::cli) const TYPE_COLUMN: &str = "coterie_type";
 pub(in crate::cli) const HASH_TYPE: &str = "hash";
+pub(in crate::cli) const RECORD_TYPE: &str = "record";
 /// Has a JSON array of the columns that a row lacks, whose cells would otherwise return as empty text.
 pub(in crate::cli) const ABSENT_COLUMN: &str = "coterie_absent";
 
