@@ -373,8 +373,8 @@ impl LeaseState {
         }
         // If that put was applied, its key must not expire before the others.
         if let Some(key) = &keys.unconfirmed
-            && !keys.members.is_empty()
             && !keys.members.contains_key(key)
+            && !matches!(change, LeaseWrite::Put(again, _) if again == key)
         {
             transaction = transaction.check(key, Condition::Absent);
         }

@@ -365,11 +365,15 @@ class Lease(Renewable):
             async with self._mutex:
                 if not self.is_held:
                     raise self._lost_error()
+                unconfirmed = self._unconfirmed
+                if key == unconfirmed and key not in self._members:
+                    # This put replaces whatever the earlier one has written.
+                    self._unconfirmed = None
                 try:
                     await self._put(key, data)
                 except CoterieError as error:
-                    if error.outcome is Outcome.UNKNOWN:
-                        self._unconfirmed = self._unconfirmed or key
+                    is_unknown = error.outcome is Outcome.UNKNOWN
+                    self._unconfirmed = unconfirmed or (key if is_unknown else None)
                     raise
 
         await run_to_completion(write)
@@ -459,7 +463,7 @@ class Lease(Renewable):
                 if not change:
                     break
                 operations.append(change(key))
-            if self._members and self._unconfirmed and self._unconfirmed not in self._members:
+            if self._unconfirmed and self._unconfirmed not in self._members:
                 # If that put was applied, its key must not expire before the others.
                 operations.append(op.check(self._unconfirmed, Condition.absent()))
             try:
