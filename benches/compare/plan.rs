@@ -399,10 +399,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcd_is_compared_only_with_strong_keyspaces() {
+    fn etcd_is_compared_only_with_requests_that_wait_for_a_majority() {
         let cases = Part::ALL.into_iter().flat_map(|part| part.cases(&[100]));
         for case in cases.filter(|case| case.reference.product == Product::Etcd) {
-            assert_eq!(case.subject.keyspace, KeyspaceKind::Strong, "{case:?}");
+            let System { keyspace, quorum, .. } = case.subject;
+            assert!(keyspace == KeyspaceKind::Strong || quorum == 2, "{case:?}");
         }
     }
 
