@@ -4,12 +4,12 @@
 //! command in the log. All replicas must select the same batch. Its limits therefore count only
 //! stored values, and not tombstones, which each replica removes at a different time.
 
-use bytes::Bytes;
+use std::sync::Arc;
 
 use crate::cluster::compatibility::ProtocolVersion;
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::stored::StoredValue;
-use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision, Row};
+use crate::types::{Expiry, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision, Row};
 
 /// The maximum number of keys in an ordinary batch. Other Raft groups wait while it is applied.
 ///
@@ -47,8 +47,7 @@ impl BatchSize {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct BatchEntry {
     key: Key,
-    /// The stored value with its bytes omitted, so that a batch needs little memory.
-    metadata: StoredValue,
+    expires_at: Option<Expiry>,
     replaced: ReplacedValue,
 }
 
@@ -56,7 +55,8 @@ struct BatchEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeBatch {
     size: BatchSize,
-    entries: Vec<BatchEntry>,
+    /// Clones share the entries, because a large batch has megabytes of them.
+    entries: Arc<Vec<BatchEntry>>,
     key_bytes: usize,
     bytes: usize,
     has_more: bool,
@@ -89,8 +89,8 @@ impl RangeBatch {
         self.key_bytes += key.as_bytes().len() + ROW_OVERHEAD_BYTES;
         self.bytes += key.as_bytes().len() + value.len();
         let replaced = ReplacedValue::new(&key, &stored);
-        let metadata = StoredValue { value: Some(Bytes::new()), ..stored };
-        self.entries.push(BatchEntry { key, metadata, replaced });
+        let entry = BatchEntry { key, expires_at: stored.expires_at, replaced };
+        Arc::make_mut(&mut self.entries).push(entry);
     }
 
     /// Returns whether the range has a value that did not fit. Further rows then have no effect.
@@ -117,10 +117,9 @@ impl RangeBatch {
         }
         let tombstone = StoredValue::written_at(revision, None);
         let mut deleted = 0;
-        for BatchEntry { key, metadata, replaced } in self.entries {
-            let is_live = metadata.is_live_at(time_ms);
-            deleted += u32::from(is_live);
-            let expired_at = metadata.expires_at.filter(|_| !is_live);
+        for BatchEntry { key, expires_at, replaced } in self.entries.iter().cloned() {
+            let expired_at = expires_at.filter(|expiry| expiry.0 <= time_ms);
+            deleted += u32::from(expired_at.is_none());
             let record = tombstone.to_record().with_expiry(expired_at);
             write(Row { keyspace, key, record }, replaced);
         }
@@ -133,7 +132,6 @@ mod tests {
     use super::*;
     use crate::shard::procedure::turn::MAX_CALL_WRITE_BYTES;
     use crate::shard::reply::CommandReply;
-    use crate::types::Expiry;
 
     fn numbered_key(number: usize) -> Key {
         Key::from(format!("{number:04}"))
