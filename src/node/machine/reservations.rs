@@ -19,14 +19,21 @@ pub(crate) struct Reservations {
 }
 
 impl Reservations {
-    /// Returns a conflict response if `command` is a prepare that must yield to an older request.
-    pub(crate) fn reject_prepare(&mut self, command: &Bytes, now: u64) -> Option<GroupResponse> {
+    /// Inspects a command before it is proposed. Returns a conflict response if it is a prepare that
+    /// must yield to an older request.
+    pub(crate) fn on_proposal(&mut self, command: &Bytes, now: u64) -> Option<GroupResponse> {
         if self.queue.is_empty() {
             return None;
         }
         let Operation::CrossShard(step) = Command::decode_shared(command).ok()?.operation else {
             return None;
         };
+        // An entry may stop before the second of several resolutions.
+        if let CrossShardCommand::Resolve(resolutions) = &*step
+            && let Some(first) = resolutions.first()
+        {
+            self.queue.on_resolution_proposed(first.id);
+        }
         let CrossShardCommand::Prepare { priority, ops, .. } = &*step else { return None };
         self.queue.remove_expired(now);
         let conflict = CommandReply::Rejected(WriteRejection::Conflict);

@@ -63,7 +63,7 @@ impl GroupHost {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
             GroupRequest::Propose(command, user) => {
-                return match group.reservations.reject_prepare(&command, now) {
+                return match group.reservations.on_proposal(&command, now) {
                     Some(conflict) => Some((requester, Ok(conflict))),
                     None => group.propose(command, user, requester),
                 };

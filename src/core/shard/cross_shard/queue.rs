@@ -16,14 +16,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::KeyRange;
 use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::shard::command::TxnOp;
-use crate::shard::cross_shard::{Priority, TransactionTable};
+use crate::shard::cross_shard::{Priority, TransactionId, TransactionTable};
 use crate::types::Key;
 
 /// The maximum number of reservations in one shard.
@@ -62,16 +62,6 @@ impl ReservedKeys {
             ReservedKeys::Range(range) => {
                 key_bytes(&range.start) + range.end.as_ref().map_or(0, key_bytes)
             }
-        }
-    }
-
-    /// Returns whether a lock in `table` conflicts with the request at the group's time `time_ms`.
-    fn is_locked_in(&self, table: &TransactionTable, time_ms: u64) -> bool {
-        match self {
-            ReservedKeys::Keys(keys) => {
-                keys.iter().any(|(key, is_write)| table.conflicts_on(key, *is_write, time_ms))
-            }
-            ReservedKeys::Range(range) => table.is_range_locked(range),
         }
     }
 }
@@ -122,6 +112,8 @@ pub struct LockQueue<R> {
     waiting: BTreeMap<Priority, R>,
     /// The requesters that have been woken but not yet returned by [`Self::take_woken`].
     woken: Vec<R>,
+    /// The prepared transactions whose resolution has been proposed.
+    resolving: BTreeSet<TransactionId>,
 }
 
 impl<R> Default for LockQueue<R> {
@@ -134,6 +126,7 @@ impl<R> Default for LockQueue<R> {
             bytes: Shares::default(),
             waiting: BTreeMap::new(),
             woken: Vec::new(),
+            resolving: BTreeSet::new(),
         }
     }
 }
@@ -212,14 +205,21 @@ impl<R> LockQueue<R> {
         ops.iter().any(|op| self.is_reserved_before(priority, &op.key, !op.action.is_read_only()))
     }
 
+    /// Ends the waits for the keys that the transaction `id` locks. A retry follows the resolution
+    /// in the log, so it need not wait until the resolution has been replicated.
+    pub fn on_resolution_proposed(&mut self, id: TransactionId) {
+        self.resolving.insert(id);
+    }
+
     /// Removes and returns the requesters that no longer need to wait.
     ///
     /// A requester is woken when its keys become available or its reservation is removed. `time_ms`
     /// is the group's time in Unix milliseconds.
     pub fn take_woken(&mut self, table: &TransactionTable, time_ms: u64) -> Vec<R> {
+        self.resolving.retain(|id| table.is_prepared(*id));
         let can_proceed = |priority: &Priority| {
             let reservation = &self.entries[priority].reservation;
-            !reservation.keys.is_locked_in(table, time_ms) && !self.must_yield(reservation)
+            !self.stays_locked(&reservation.keys, table, time_ms) && !self.must_yield(reservation)
         };
         let ready: Vec<Priority> = self.waiting.keys().copied().filter(can_proceed).collect();
         for priority in ready {
@@ -231,6 +231,17 @@ impl<R> LockQueue<R> {
     /// Discards the queue, and returns the requesters that still need a response.
     pub fn into_requesters(self) -> Vec<R> {
         self.woken.into_iter().chain(self.waiting.into_values()).collect()
+    }
+
+    /// Returns whether a request that is proposed now would conflict with a lock in `table`.
+    fn stays_locked(&self, keys: &ReservedKeys, table: &TransactionTable, time_ms: u64) -> bool {
+        match keys {
+            ReservedKeys::Keys(keys) => keys.iter().any(|(key, is_write)| {
+                table.conflicts_on(key, *is_write, time_ms)
+                    && table.lock_holders(key).any(|id| !self.resolving.contains(&id))
+            }),
+            ReservedKeys::Range(range) => table.is_range_locked(range),
+        }
     }
 
     /// Returns whether an older reservation would block the request's prepare.

@@ -236,6 +236,15 @@ impl TransactionTable {
         self.locks.contains_key(key)
     }
 
+    pub(super) fn is_prepared(&self, id: TransactionId) -> bool {
+        self.prepared.contains_key(&id)
+    }
+
+    /// Returns the transactions that lock `key`.
+    pub(super) fn lock_holders(&self, key: &Key) -> impl Iterator<Item = TransactionId> {
+        self.locks.get(key).into_iter().flatten().map(|(id, _)| *id)
+    }
+
     /// Returns the size of the value that a prepared transaction writes to `key`, or 0.
     pub(in crate::shard) fn prepared_value_bytes(&self, key: &Key) -> usize {
         let writers = self.locks.get(key).into_iter().flatten().filter(|(_, it)| it.is_exclusive);
@@ -307,7 +316,7 @@ impl TransactionTable {
         let pause_left_ms = self.marks.state.paused_until_ms.saturating_sub(now_ms);
         let is_paused = (1..=MAX_PAUSE_MS).contains(&pause_left_ms);
         let is_full = self.prepared_bytes.total() >= MAX_PREPARED_BYTES;
-        !is_paused && !is_full && !self.prepared.contains_key(&id)
+        !is_paused && !is_full && !self.is_prepared(id)
     }
 
     /// Returns whether the transaction `id` fits in its user's share of the table. A user's only

@@ -3,10 +3,11 @@
 use super::*;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::Action;
-use crate::shard::cross_shard::{KeyLock, PreparedTransaction, TransactionId};
+use crate::shard::cross_shard::{KeyLock, PreparedTransaction};
 use crate::types::{KeyspaceId, PartitionId, Revision, Timestamp};
 
 const EXPIRES_AT: u64 = 40;
+const HOLDER: TransactionId = TransactionId { started: Timestamp(1), nonce: 1 };
 
 fn priority(since_ms: u64) -> Priority {
     Priority { since_ms, nonce: 0 }
@@ -29,9 +30,8 @@ fn reserve(queue: &mut LockQueue<u64>, since_ms: u64, keys: ReservedKeys, will_p
 fn table_with_shared_lock(key: &str) -> TransactionTable {
     let locks = [(Key::from(key), KeyLock { is_exclusive: false, expires_at: None })].into();
     let prepared = PreparedTransaction { home: PartitionId(0), locks, writes: Vec::new() };
-    let id = TransactionId { started: Timestamp(1), nonce: 1 };
     let mut table = TransactionTable::default();
-    table.prepare(id, prepared, Revision(1), &mut EntryRows::new());
+    table.prepare(HOLDER, prepared, Revision(1), &mut EntryRows::new());
     table
 }
 
@@ -62,6 +62,21 @@ fn transactions_proceed_in_order_of_age_once_the_lock_is_released() {
     assert!(queue.take_woken(&unlocked, 0).is_empty());
     queue.release(priority(1));
     assert_eq!(queue.take_woken(&unlocked, 0), [2]);
+}
+
+#[test]
+fn wait_ends_once_the_resolution_of_the_lock_is_proposed() {
+    let table = table_with_shared_lock("k");
+    let mut queue = LockQueue::default();
+    for since_ms in [1, 2] {
+        reserve(&mut queue, since_ms, ReservedKeys::from_ops(&write("k")), true);
+    }
+    queue.on_resolution_proposed(TransactionId { nonce: 2, ..HOLDER });
+    assert!(queue.take_woken(&table, 0).is_empty());
+    queue.on_resolution_proposed(HOLDER);
+    assert_eq!(queue.take_woken(&table, 0), [1]);
+    assert!(queue.take_woken(&TransactionTable::default(), 0).is_empty());
+    assert!(queue.resolving.is_empty());
 }
 
 #[test]
