@@ -177,16 +177,26 @@ impl BenchCluster {
     /// Waits until the servers have finished their background work, or for at most `timeout`.
     /// Returns their usage at that time.
     pub(crate) async fn settle(&self, timeout: Duration) -> Result<Usage> {
-        let started = Instant::now();
-        let mut before = self.usage()?;
-        loop {
-            tokio::time::sleep(IDLE_INTERVAL).await;
-            let after = self.usage()?;
-            if after.cpu.saturating_sub(before.cpu) <= MAX_IDLE_CPU || started.elapsed() > timeout {
-                return Ok(after);
-            }
-            before = after;
+        settle_all(&[self], timeout).await?;
+        self.usage()
+    }
+}
+
+/// Waits until all clusters are idle in the same interval, or for at most `timeout`.
+pub(super) async fn settle_all(clusters: &[&BenchCluster], timeout: Duration) -> Result<()> {
+    let cpu_times = || -> Result<Vec<Duration>> {
+        clusters.iter().map(|cluster| cluster.usage().map(|usage| usage.cpu)).collect()
+    };
+    let started = Instant::now();
+    let mut before = cpu_times()?;
+    loop {
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        let after = cpu_times()?;
+        let mut used = after.iter().zip(&before).map(|(new, old)| new.saturating_sub(*old));
+        if used.all(|cpu| cpu <= MAX_IDLE_CPU) || started.elapsed() > timeout {
+            return Ok(());
         }
+        before = after;
     }
 }
 

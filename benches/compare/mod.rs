@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Run only these parts, separated by commas.
     #[arg(long, value_name = "PART", value_delimiter = ',', requires = "output")]
     only: Vec<Part>,
-    /// Run only the cases in the README, for longer, and write its table instead of the full results.
+    /// Run only the cases in the README, and write its table instead of the full results.
     #[arg(long)]
     readme: bool,
     /// Check that the comparison works, with one short round and short sustained runs.
@@ -70,11 +70,10 @@ pub(crate) struct Args {
     quick: bool,
     /// Measure each case this many times.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
-    #[arg(default_value_if("readme", "true", "5"))]
     rounds: usize,
     /// Run each measurement for this long.
     #[arg(long, default_value = "5s", default_value_if("quick", "true", "300ms"))]
-    #[arg(default_value_if("readme", "true", "7s"))]
+    #[arg(default_value_if("readme", "true", "3s"))]
     duration: humantime::Duration,
     /// Measure latency at these offered loads, in operations per second.
     #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000")]

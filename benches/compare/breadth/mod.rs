@@ -1,7 +1,8 @@
 //! The part `breadth`: times each kind of operation at two sizes, beside its peer.
 //!
-//! [`table`] lists the operations. Each of its suites runs on new clusters ([`testbed`]), first at a
-//! tenth of each size and then at the full size. The work of an operation is a function that takes
+//! [`table`] lists the operations. Each of its suites runs on new clusters ([`testbed`]). Those of
+//! stage 0 get a tenth of each size, and those of stage 1 the full size. The two stages take turns,
+//! so that a slow period of the machine affects both. The work of an operation is a function that takes
 //! one sample on a [`site`]: it prepares, times its requests, and then verifies their results.
 //! [`report`] sorts the ratios and evaluates the checks.
 
@@ -22,6 +23,7 @@ mod updates;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -40,6 +42,12 @@ use crate::compare::results::Spread;
 const ROUNDS: u32 = 3;
 /// A side skips its remaining turns once it has used this multiple of `--breadth-duration`.
 const MAX_OVERRUN: u32 = 5;
+/// The sides of a [doubtful](Row::is_doubtful) row take this many more turns, whatever they show.
+const EXTRA_ROUNDS: u32 = 4;
+/// The time for the extra turns of one operation, as a multiple of `--breadth-duration`.
+const EXTRA_TIME_PER_OPERATION: u32 = 75;
+/// The same for a suite, which also gets what the previous ones have left.
+const EXTRA_TIME_PER_SUITE: u32 = 100;
 /// A sample fails after this time, plus [`TIMEOUT_PER_UNIT`] for each unit of its size.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(90);
 const TIMEOUT_PER_UNIT: Duration = Duration::from_micros(200);
@@ -71,6 +79,7 @@ pub(super) struct Args {
 }
 
 /// One system that runs an operation.
+#[derive(Clone, Copy)]
 struct Side {
     role: Role,
     product: Product,
@@ -86,30 +95,36 @@ pub(super) async fn measure(
     binaries: &BTreeMap<Product, PathBuf>,
     log: impl Fn(&str),
 ) -> Result<Breadth> {
+    let duration: Duration = args.breadth_duration.into();
+    let has_baseline = binaries.contains_key(&Product::Baseline);
     let mut all_rows = Vec::new();
-    for mut suite in table::suites() {
-        suite.retain(|operation| is_selected(args, operation));
-        let mut rows: Vec<Vec<Row>> =
-            suite.iter().map(|operation| operation.rows(args.size)).collect();
-        for stage in 0..2 {
-            let mut testbed = Testbed::new(args, binaries);
-            for (operation, rows) in suite.iter().zip(&mut rows) {
-                if operation.growth == Growth::Fixed && stage == 0 {
-                    continue;
-                }
-                let size = rows[0].sizes[stage];
-                let sides = sides(operation, binaries.contains_key(&Product::Baseline));
-                let outcomes = take_turns(args, &mut testbed, operation, &sides, size).await;
-                for (side, outcome) in sides.iter().zip(outcomes) {
-                    let is_match = |row: &&mut Row| side.mode.is_none_or(|it| it == row.keyspace);
-                    for row in rows.iter_mut().filter(is_match) {
-                        row.outcomes.entry(side.role).or_default()[stage] = Some(outcome.clone());
-                    }
-                }
+    let mut extra_time = Duration::ZERO;
+    for suite in table::suites() {
+        let mut testbed = Testbed::new(args, binaries);
+        extra_time += duration * EXTRA_TIME_PER_SUITE;
+        for operation in suite.iter().filter(|operation| is_selected(args, operation)) {
+            let mut rows = operation.rows(args.size);
+            let mut slots = prepare(&mut testbed, operation, has_baseline, rows[0].sizes).await;
+            for _ in 0..ROUNDS {
+                let mut due: Vec<&mut Slot> =
+                    slots.iter_mut().filter(|slot| !slot.has_enough(duration)).collect();
+                take_turns(&mut testbed, &mut due, duration).await;
+                // No side should always run in the wake of the same other one.
+                slots.reverse();
+            }
+            record(&slots, &mut rows);
+
+            let started = Instant::now();
+            let limit = extra_time.min(duration * EXTRA_TIME_PER_OPERATION);
+            resample(&mut testbed, &mut slots, &rows, duration, limit).await;
+            extra_time = extra_time.saturating_sub(started.elapsed());
+            record(&slots, &mut rows);
+
+            for stage in stages(operation) {
                 rows.iter().for_each(|row| log(&row.describe_stage(stage)));
             }
+            all_rows.extend(rows);
         }
-        all_rows.extend(rows.into_iter().flatten());
     }
     ensure!(!all_rows.is_empty(), "no operation matches {:?}", args.operations);
     Ok(Breadth { engine: args.engine, rows: all_rows })
@@ -119,6 +134,10 @@ fn is_selected(args: &Args, operation: &Operation) -> bool {
     let name = format!("{} {}", operation.interface.name(), operation.name).to_lowercase();
     let is_match = |text: &String| name.contains(&text.to_lowercase());
     args.operations.is_empty() || args.operations.iter().any(is_match)
+}
+
+fn stages(operation: &Operation) -> Range<usize> {
+    if operation.growth == Growth::Fixed { 1..2 } else { 0..2 }
 }
 
 fn sides(operation: &Operation, has_baseline: bool) -> Vec<Side> {
@@ -138,7 +157,7 @@ fn sides(operation: &Operation, has_baseline: bool) -> Vec<Side> {
     sides
 }
 
-/// The samples of one side.
+/// The samples of one side at one size.
 struct Sampler {
     site: Site,
     work: Work,
@@ -170,53 +189,107 @@ impl Sampler {
         self.spent > duration * MAX_OVERRUN && measured > duration / MAX_OVERRUN
     }
 
-    fn finish(self) -> Result<Outcome> {
-        let spread = Spread::of(self.seconds.into_iter()).context("no sample was taken")?;
-        Ok(Outcome::Measured { seconds: spread.median, peak_kib: self.site.peak_kib })
+    fn outcome(&self) -> Outcome {
+        match Spread::of(self.seconds.iter().copied()) {
+            Some(spread) => {
+                Outcome::Measured { seconds: spread.median, peak_kib: self.site.peak_kib }
+            }
+            None => Outcome::Failed("no sample was taken".to_owned()),
+        }
     }
 }
 
-/// Returns the median time of each side.
-async fn take_turns(
-    args: &Args,
+/// One side at one size.
+struct Slot {
+    side: Side,
+    stage: usize,
+    sampler: Result<Sampler>,
+    /// How long the last turn took, including the wait before it.
+    last_turn: Duration,
+}
+
+impl Slot {
+    fn belongs_to(&self, row: &Row) -> bool {
+        self.side.mode.is_none_or(|mode| mode == row.keyspace)
+    }
+
+    fn has_enough(&self, duration: Duration) -> bool {
+        self.sampler.as_ref().is_ok_and(|sampler| sampler.has_enough(duration))
+    }
+}
+
+/// Loads the data of an operation. The two sizes of a side are neighbors in the result.
+async fn prepare(
     testbed: &mut Testbed<'_>,
     operation: &Operation,
-    sides: &[Side],
-    size: u32,
-) -> Vec<Outcome> {
-    let duration: Duration = args.breadth_duration.into();
-    let mut samplers: Vec<Result<Sampler>> = Vec::new();
-    for &Side { product, mode, data, work, .. } in sides {
-        let site = testbed.prepare(product, operation.interface, mode, data, size).await;
-        samplers.push(site.map(|site| Sampler {
-            site,
-            work,
-            seconds: vec![],
-            spent: Duration::ZERO,
-        }));
-    }
-    for _ in 0..ROUNDS {
-        for (side, slot) in sides.iter().zip(&mut samplers) {
-            let Ok(sampler) = slot else { continue };
-            if sampler.has_enough(duration) {
-                continue;
-            }
-            let turn = match sampler.take_turn(duration / ROUNDS).await {
-                Ok(elapsed) if elapsed <= duration => Ok(()),
-                // A long or failed turn can leave background work, which would slow the next side.
-                turn => testbed.settle(side.product).await.and(turn.map(drop)),
-            };
-            if let Err(error) = turn {
-                *slot = Err(error);
-            }
+    has_baseline: bool,
+    sizes: [u32; 2],
+) -> Vec<Slot> {
+    let mut slots = Vec::new();
+    for side in sides(operation, has_baseline) {
+        let Side { product, mode, data, work, .. } = side;
+        for stage in stages(operation) {
+            let size = sizes[stage];
+            let site = testbed.prepare(product, stage, operation.interface, mode, data, size).await;
+            let sampler =
+                site.map(|site| Sampler { site, work, seconds: vec![], spent: Duration::ZERO });
+            slots.push(Slot { side, stage, sampler, last_turn: Duration::ZERO });
         }
     }
-    let finish = |slot: Result<Sampler>| slot.and_then(Sampler::finish).unwrap_or_else(classify);
-    samplers.into_iter().map(finish).collect()
+    slots
+}
+
+/// Gives one turn to each slot that has not failed.
+async fn take_turns(testbed: &mut Testbed<'_>, slots: &mut [&mut Slot], duration: Duration) {
+    for slot in slots {
+        let Ok(sampler) = &mut slot.sampler else { continue };
+        let started = Instant::now();
+        let turn = match testbed.settle().await {
+            Ok(()) => sampler.take_turn(duration / ROUNDS).await,
+            Err(error) => Err(error),
+        };
+        slot.last_turn = started.elapsed();
+        // A long or failed turn can leave background work, which would slow the next one.
+        testbed.is_busy = !matches!(turn, Ok(elapsed) if elapsed <= duration / 2);
+        if let Err(error) = testbed.check_running(slot.side.product, slot.stage).and(turn) {
+            slot.sampler = Err(error);
+        }
+    }
+}
+
+/// Gives extra turns to all sides of the doubtful rows, in as many whole rounds as fit in `limit`.
+async fn resample(
+    testbed: &mut Testbed<'_>,
+    slots: &mut [Slot],
+    rows: &[Row],
+    duration: Duration,
+    limit: Duration,
+) {
+    let started = Instant::now();
+    let mut due: Vec<&mut Slot> = slots.iter_mut().collect();
+    due.retain(|slot| rows.iter().any(|row| slot.belongs_to(row) && row.is_doubtful()));
+    for _ in 0..EXTRA_ROUNDS {
+        let round: Duration = due.iter().map(|slot| slot.last_turn).sum();
+        if started.elapsed() + round > limit {
+            break;
+        }
+        take_turns(testbed, &mut due, duration).await;
+        due.reverse();
+    }
+}
+
+/// Writes the median of each slot's samples, or its error, to its rows.
+fn record(slots: &[Slot], rows: &mut [Row]) {
+    for slot in slots {
+        let outcome = slot.sampler.as_ref().map_or_else(classify, Sampler::outcome);
+        for row in rows.iter_mut().filter(|row| slot.belongs_to(row)) {
+            row.outcomes.entry(slot.side.role).or_default()[slot.stage] = Some(outcome.clone());
+        }
+    }
 }
 
 /// Distinguishes an operation that a system does not offer from one that failed.
-fn classify(error: anyhow::Error) -> Outcome {
+fn classify(error: &anyhow::Error) -> Outcome {
     let status = error.downcast_ref::<Status>();
     let is_missing = status.is_some_and(|status| {
         let code = status.metadata().get(CODE_TRAILER);

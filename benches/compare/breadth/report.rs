@@ -11,6 +11,8 @@ use crate::compare::plan::{Engine, KeyspaceKind, format_number};
 const MAX_WORK_GROWTH: f64 = 15.0;
 /// The most that ten times the unrelated data may multiply the time by.
 const MAX_UNRELATED_GROWTH: f64 = 2.0;
+/// A value above this share of its limit could be on either side of it by chance.
+const NEAR_LIMIT: f64 = 0.8;
 const MAX_MESSAGE_CHARACTERS: usize = 200;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,6 +109,12 @@ impl Row {
 
     fn growth_of(&self, role: Role) -> Option<f64> {
         Some(self.seconds(role, 1)? / self.seconds(role, 0)?)
+    }
+
+    /// Returns whether the row fails a check, or nearly does.
+    pub(super) fn is_doubtful(&self) -> bool {
+        let mut verdicts = checks().into_iter().filter_map(|(_, check)| check(self));
+        verdicts.any(|Verdict { value, limit }| value.is_some_and(|it| it > limit * NEAR_LIMIT))
     }
 
     fn has_failed(&self, role: Role) -> bool {

@@ -1,4 +1,5 @@
-//! The clusters of one suite at one size. Clusters and data are created when they are first needed.
+//! The clusters of one suite: one for each product and stage. Clusters and data are created when
+//! they are first needed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,7 +13,7 @@ use crate::compare::breadth::endpoint::Endpoint;
 use crate::compare::breadth::key_set::KeySet;
 use crate::compare::breadth::site::{Interface, Site};
 use crate::compare::breadth::{Args, cli, redis};
-use crate::compare::cluster::{BenchCluster, find_leader};
+use crate::compare::cluster::{BenchCluster, find_leader, settle_all};
 use crate::compare::plan::{KeyspaceKind, Product};
 use crate::process::wait_until;
 
@@ -54,18 +55,21 @@ struct Deployment {
 pub(super) struct Testbed<'a> {
     args: &'a Args,
     binaries: &'a BTreeMap<Product, PathBuf>,
-    deployments: BTreeMap<Product, Deployment>,
+    deployments: BTreeMap<(Product, usize), Deployment>,
+    /// Whether a load or a long operation may have left background work.
+    pub(super) is_busy: bool,
 }
 
 impl<'a> Testbed<'a> {
     pub(super) fn new(args: &'a Args, binaries: &'a BTreeMap<Product, PathBuf>) -> Self {
-        Testbed { args, binaries, deployments: BTreeMap::new() }
+        Testbed { args, binaries, deployments: BTreeMap::new(), is_busy: false }
     }
 
     /// Returns a site whose keyspace holds `data`. `mode` is `None` for etcd and Valkey.
     pub(super) async fn prepare(
         &mut self,
         product: Product,
+        stage: usize,
         interface: Interface,
         mode: Option<KeyspaceKind>,
         data: Data,
@@ -92,7 +96,7 @@ impl<'a> Testbed<'a> {
         if data == Data::NoCluster {
             return Ok(site);
         }
-        let deployment = self.deployment(product).await?;
+        let deployment = self.deployment(product, stage).await?;
         let identity = (data, mode, if data == Data::Scratch { 0 } else { size });
         if let Some((keyspace, keys)) = deployment.loaded.get(&identity) {
             site.endpoint = deployment.endpoint.with_keyspace(keyspace);
@@ -106,7 +110,8 @@ impl<'a> Testbed<'a> {
             deployment
                 .loaded
                 .extend(loaded.is_ok().then(|| (identity, (keyspace, site.keys.clone()))));
-            self.settle(product).await.and(loaded).context("cannot load the data")?;
+            self.is_busy = true;
+            self.check_running(product, stage).and(loaded).context("cannot load the data")?;
         }
         // As with Valkey, the client of a database connects to the node that executes its commands.
         if mode == Some(KeyspaceKind::Database) {
@@ -119,8 +124,8 @@ impl<'a> Testbed<'a> {
         Ok(site)
     }
 
-    async fn deployment(&mut self, product: Product) -> Result<&mut Deployment> {
-        let entry = match self.deployments.entry(product) {
+    async fn deployment(&mut self, product: Product, stage: usize) -> Result<&mut Deployment> {
+        let entry = match self.deployments.entry((product, stage)) {
             Entry::Occupied(entry) => return Ok(entry.into_mut()),
             Entry::Vacant(entry) => entry,
         };
@@ -147,15 +152,30 @@ impl<'a> Testbed<'a> {
         }))
     }
 
-    /// Waits for the background work of a cluster. If a server has exited, fails and discards the
-    /// cluster, so that the next operation gets a new one.
-    pub(super) async fn settle(&mut self, product: Product) -> Result<()> {
-        let Some(deployment) = self.deployments.get_mut(&product) else { return Ok(()) };
-        if let Err(error) = deployment.cluster.check_running() {
-            self.deployments.remove(&product);
-            return Err(error);
+    /// If a server has exited, fails and discards its cluster, so that the next operation gets a new
+    /// one.
+    pub(super) fn check_running(&mut self, product: Product, stage: usize) -> Result<()> {
+        let Some(deployment) = self.deployments.get_mut(&(product, stage)) else { return Ok(()) };
+        let result = deployment.cluster.check_running();
+        if result.is_err() {
+            self.deployments.remove(&(product, stage));
         }
-        deployment.cluster.settle(SETTLE_TIMEOUT).await.map(drop)
+        result
+    }
+
+    /// Waits for the background work of all clusters, because they share the machine.
+    pub(super) async fn settle(&mut self) -> Result<()> {
+        if !std::mem::take(&mut self.is_busy) {
+            return Ok(());
+        }
+        let mut running: Vec<&BenchCluster> = Vec::new();
+        for deployment in self.deployments.values_mut() {
+            // A cluster that has lost a server fails in its own next turn.
+            if deployment.cluster.check_running().is_ok() {
+                running.push(&deployment.cluster);
+            }
+        }
+        settle_all(&running, SETTLE_TIMEOUT).await
     }
 }
 
