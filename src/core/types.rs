@@ -170,7 +170,7 @@ impl MergeStrategy {
 ///
 /// The ID encodes the keyspace's merge strategy. A node can therefore merge a row from the WAL or
 /// from a peer correctly before it has learned about the keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyspaceId(pub u32);
 
 impl KeyspaceId {

@@ -61,7 +61,8 @@ pub(crate) struct KeysToFetch {
 /// The rows that were fetched for unapplied commands.
 #[derive(Debug, Default)]
 pub(crate) struct FetchedRows {
-    rows: BTreeMap<(KeyspaceId, Key), FetchedRow>,
+    /// The map is never iterated, so its random order cannot affect a simulation.
+    rows: foldhash::HashMap<(KeyspaceId, Key), FetchedRow>,
     /// Whether some rows that the next command needs were discarded, because `MAX_FETCHED_BYTES`
     /// was reached or the node's pool for fetched rows was full.
     ///

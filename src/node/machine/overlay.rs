@@ -23,6 +23,10 @@ use coterie_storage::store::{Store, StoreError};
 use crate::machine::fetch::FetchTracker;
 use crate::replica::group_rows::GroupError;
 
+/// Removing rows one by one rebalances the B-tree each time. From this size, allocating a new tree
+/// is the cheaper way to remove all of them.
+const MIN_ROWS_TO_REPLACE: usize = 64;
+
 /// An in-memory layer over the store. The layer holds the most recently applied rows of one Raft
 /// group.
 ///
@@ -58,7 +62,12 @@ impl RowOverlay {
         let through = pinned_above.map_or(self.published, |revision| revision.min(self.published));
         if through > self.trimmed {
             self.trimmed = through;
-            Arc::make_mut(&mut self.rows).retain(|_, record| record.version > through.into());
+            let is_kept = |record: &RowData| record.version > through.into();
+            if self.rows.len() >= MIN_ROWS_TO_REPLACE && !self.rows.values().any(is_kept) {
+                self.rows = Arc::default();
+            } else {
+                Arc::make_mut(&mut self.rows).retain(|_, record| is_kept(record));
+            }
         }
     }
 
@@ -229,5 +238,27 @@ impl RowSource for GroupRows<'_> {
         let fetched = self.fetches.fetched_range().filter(|it| it.keys == *keys && it.size == size);
         let batch = fetched.ok_or(GroupError::NeedsPrefetch)?.batch.clone();
         batch.map_err(|key| GroupError::Corrupt { keyspace, key })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_overlay_keeps_its_unpublished_and_pinned_rows() {
+        let row = |key: usize, revision| Row {
+            keyspace: KeyspaceId(1),
+            key: Key::new(&key.to_be_bytes()),
+            record: RowData::new(Revision(revision).into(), None),
+        };
+        for (published, pinned, kept) in [(1, None, 1), (2, Some(Revision(1)), 1), (2, None, 0)] {
+            let mut overlay = RowOverlay::new(Revision(0));
+            overlay.insert_rows(&Vec::from_iter((0..MIN_ROWS_TO_REPLACE).map(|key| row(key, 1))));
+            overlay.insert_rows(&[row(0, 2)]);
+            overlay.published = Revision(published);
+            overlay.remove_rows_already_in_store(pinned);
+            assert_eq!(overlay.keys().len(), kept);
+        }
     }
 }

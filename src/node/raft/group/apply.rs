@@ -1,8 +1,6 @@
 //! Applies committed entries and serves reads without blocking. If a row would need a blocking disk
 //! read, it is first fetched in the background.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::message::GroupResponse;
@@ -205,7 +203,8 @@ impl GroupReplica {
         // Otherwise the command might never have all of its rows in memory at the same time.
         self.fetches.clear_fetched_rows();
         let rows = self.row_view(store);
-        let mut seen = BTreeSet::new();
+        let mut seen = foldhash::HashSet::default();
+        seen.reserve(key_count);
         let mut missing = KeysToFetch::default();
         for (index, keys) in needed.into_iter().enumerate() {
             let keys = keys.into_iter().filter(|key| seen.insert(key.clone()));
