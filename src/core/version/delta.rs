@@ -67,9 +67,15 @@ impl Delta {
         is_one_update.then_some(Delta { base, dot, added, removed })
     }
 
-    /// Applies the delta to a replica's row. The result equals the merge with the owner's new row,
-    /// including its height.
+    /// Applies the delta to a replica's row.
+    #[cfg(any(test, feature = "testing"))]
     pub fn apply(&self, row: &mut CrdtRow) -> DeltaOutcome {
+        self.apply_to_row(row, &mut BTreeSet::new())
+    }
+
+    /// Applies the delta to a replica's row, and moves the entries that it removes to `removed`. The
+    /// result equals the merge with the owner's new row, including its height.
+    fn apply_to_row(&self, row: &mut CrdtRow, removed: &mut BTreeSet<Entry>) -> DeltaOutcome {
         if row.clock.covers(self.dot) {
             return DeltaOutcome::Duplicate;
         }
@@ -84,12 +90,12 @@ impl Delta {
             false => row.height.saturating_add(1),
         };
         row.clock.add(self.dot);
-        self.remove_entries(row);
+        self.remove_entries(row, removed);
         row.entries.extend(self.added.iter().cloned());
         DeltaOutcome::Applied
     }
 
-    fn remove_entries(&self, row: &mut CrdtRow) {
+    fn remove_entries(&self, row: &mut CrdtRow, removed: &mut BTreeSet<Entry>) {
         let is_value = |entry: &&Entry| matches!(entry.payload, Payload::Value(_));
         let mut entries: Vec<Entry> =
             self.removed.iter().filter(|it| !is_value(it)).cloned().collect();
@@ -100,9 +106,7 @@ impl Delta {
             let values = row.field_entries(field).take_while(is_value);
             entries.extend(values.filter(|it| self.removed.contains(&identity(it))).cloned());
         }
-        for entry in &entries {
-            row.entries.remove(entry);
-        }
+        removed.extend(entries.iter().filter_map(|entry| row.entries.remove(entry)));
     }
 
     /// Encodes the delta for other replicas.

@@ -41,8 +41,10 @@
 
 pub(super) mod codec;
 mod context;
+mod entries;
 mod excerpt;
 pub(super) mod lifetime;
+pub(super) mod splice;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +54,8 @@ use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, RowData, Timestamp, Version};
 pub use codec::CrdtDecodeError;
 pub use context::Context;
+use entries::Entries;
+pub(super) use entries::{Dot, Entry, Generation, Offset, Payload, TtlEntry, Writer};
 pub use excerpt::excerpt_of;
 use lifetime::last_lifetime;
 
@@ -84,107 +88,18 @@ pub const NEVER: Expiry = Expiry(u64::MAX);
 /// remaining high bits hold the row's `height` tie-breaker.
 const DIGEST_BITS: u32 = 48;
 
-/// The identity under which a replica updates one row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Writer {
-    pub(super) incarnation: Incarnation,
-    /// The timestamp of the writer's first update. A replica that has reaped the row continues as a
-    /// new writer, so that its dots do not cover the entries that it has forgotten.
-    pub(super) first: Timestamp,
-}
-
-/// The unique ID of an update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Dot {
-    pub(super) timestamp: Timestamp,
-    pub(super) writer: Writer,
-}
-
 /// The latest known timestamp of each writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct VersionVector(pub(super) BTreeMap<Writer, Timestamp>);
-
-/// An entry of a row. Entries sort by field, and then in the order of [`Payload`]'s variants.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
-    pub(super) field: Bytes,
-    pub(super) payload: Payload,
-    pub(super) dot: Dot,
-    pub(super) generation: Generation,
-}
-
-/// Identifies one creation of a key. See [`lifetime`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Generation {
-    /// The Unix millisecond of the creation, on the clock that decides expiry.
-    pub(super) created_ms: u64,
-    /// Distinguishes the generations of one millisecond.
-    pub(super) id: u64,
-}
-
-/// What an entry holds. The first three variants are *content*, in the order in which they hide
-/// each other if concurrent updates give a field several types.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Payload {
-    Value(Bytes),
-    Element(Bytes),
-    /// The sum of the writer's increments since the timestamp `run`.
-    Subtotal {
-        run: Timestamp,
-        sum: i64,
-    },
-    Offset(Offset),
-    /// Always belongs to the bare field, but applies to its whole generation.
-    Ttl(TtlEntry),
-}
-
-/// What an update has recorded about the TTL of a generation, in ascending order of precedence.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum TtlEntry {
-    /// The generation exists. This entry stays until it is deleted or replaced.
-    #[default]
-    Created,
-    /// The expiry that had passed when an update found the generation. It stays in force even if
-    /// the generation's fields are then replaced or removed.
-    Expired(Expiry),
-    /// The expiry that an update found, which its additions keep after a concurrent delete.
-    Inherited(Expiry),
-    /// The expiry that a client or the keyspace's default asked for.
-    Requested(Expiry),
-}
-
-/// The removed part of a run of subtotals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Offset {
-    /// The writer of the run.
-    pub(super) writer: Writer,
-    /// The timestamp up to which the writer's increments were removed.
-    pub(super) through: Timestamp,
-    pub(super) run: Timestamp,
-    pub(super) sum: i64,
-    /// Whether all owners had the removal when this entry was written.
-    pub(super) is_settled: bool,
-}
 
 /// The row of a key in a siblings or record keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CrdtRow {
     /// Covers all updates that this row has seen, including the dots of all its entries.
     pub(super) clock: VersionVector,
-    pub(super) entries: BTreeSet<Entry>,
+    pub(super) entries: Entries,
     /// A counter that orders rows with the same latest timestamp.
     pub(super) height: u16,
-}
-
-impl Dot {
-    const MIN: Dot = Dot {
-        timestamp: Timestamp(0),
-        writer: Writer { incarnation: Incarnation(0), first: Timestamp(0) },
-    };
-
-    pub(super) fn version(self) -> Version {
-        Version { timestamp: self.timestamp, incarnation: self.writer.incarnation }
-    }
 }
 
 impl VersionVector {
@@ -217,31 +132,6 @@ impl VersionVector {
     }
 }
 
-impl Entry {
-    /// Returns whether the entry is a value, an element or a subtotal.
-    pub(super) fn is_content(&self) -> bool {
-        matches!(self.payload, Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. })
-    }
-
-    /// Returns the size of the entry's content, without its field's name.
-    pub(super) fn content_bytes(&self) -> usize {
-        match &self.payload {
-            Payload::Value(bytes) | Payload::Element(bytes) => bytes.len(),
-            Payload::Subtotal { .. } => size_of::<(Timestamp, i64)>(),
-            Payload::Offset(_) | Payload::Ttl(_) => 0,
-        }
-    }
-}
-
-impl TtlEntry {
-    pub(super) fn expiry(self) -> Option<Expiry> {
-        match self {
-            TtlEntry::Created => None,
-            TtlEntry::Expired(at) | TtlEntry::Inherited(at) | TtlEntry::Requested(at) => Some(at),
-        }
-    }
-}
-
 impl CrdtRow {
     /// Returns whether the key was deleted or never written. An expired key is not empty.
     pub fn is_empty(&self) -> bool {
@@ -251,7 +141,7 @@ impl CrdtRow {
     /// Returns an estimate of the memory that the entries use, without their names and values.
     pub fn entry_overhead_bytes(&self) -> usize {
         // The nodes of a B-tree are at least half full.
-        2 * self.entries.len() * size_of::<Entry>()
+        2 * (self.entries.len() + self.entries.offsets().len()) * size_of::<Entry>()
     }
 
     /// Returns the bare values (siblings) with their dots, oldest first, even if the key has expired.
@@ -280,8 +170,8 @@ impl CrdtRow {
         let survives =
             |entry: &&Entry| !other.clock.covers(entry.dot) || other.entries.contains(*entry);
         let unseen = other.entries.iter().filter(|entry| !self.clock.covers(entry.dot));
-        let entries = self.entries.iter().filter(survives).chain(unseen).cloned().collect();
-        let merged = CrdtRow { clock, entries, height: 0 };
+        let entries = self.entries.iter().filter(survives).chain(unseen).cloned();
+        let merged = CrdtRow { clock, entries: BTreeSet::from_iter(entries).into(), height: 0 };
         let height =
             merged.min_height_to_supersede(self).max(merged.min_height_to_supersede(other));
         CrdtRow { height, ..merged }
@@ -353,6 +243,12 @@ impl CrdtRow {
     /// Returns the entries of a field without its values and elements.
     pub(super) fn counter_entries(&self, field: &Bytes) -> impl Iterator<Item = &Entry> {
         self.entries_from(field, Payload::Subtotal { run: Timestamp(0), sum: i64::MIN })
+    }
+
+    /// Returns the TTL entries of all generations.
+    pub(super) fn ttl_entries(&self) -> impl Iterator<Item = &Entry> {
+        static BARE: Bytes = Bytes::new();
+        self.entries_from(&BARE, Payload::Ttl(TtlEntry::Created))
     }
 
     /// Returns the entries of a field whose payload is at least `first`.

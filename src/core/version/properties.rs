@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
 use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
+use crate::version::dvv::splice::splice_row;
 use crate::version::dvv::{Context, CrdtRow, excerpt_of};
 use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fields};
 use crate::version::merging::{is_valid_record, merge_records, stays_dead_when_merged};
@@ -134,6 +135,8 @@ impl History {
         }
         let owner = owner_at(step.replica as u64, self.now_ms);
         let owner = OwnerState { merge: self.merge, floor: self.floor, ..owner };
+        let mut in_place = replica.row.clone();
+        let _compared_below = update.apply_to_row(&mut in_place, None, owner);
         let AppliedUpdate { record, is_empty, .. } =
             match update.apply(replica.row.to_record().as_ref(), owner) {
                 Err(UpdateError::StaleContext) => return,
@@ -141,6 +144,7 @@ impl History {
             };
         assert!(is_valid_record(self.merge, &record));
         let after = CrdtRow::from_record(&record).expect("the row decodes");
+        assert_eq!(in_place, after, "the summaries of the entries are up to date");
         if is_record {
             if update.expiry.is_some() && !is_empty {
                 assert_eq!(record.expires_at, update.expiry, "the TTL applies to all content");
@@ -189,6 +193,10 @@ fn version_of(row: &CrdtRow) -> Option<Version> {
     row.to_record().map(|record| record.version)
 }
 
+fn encoding_of(row: &CrdtRow) -> Bytes {
+    row.to_record().and_then(|record| record.value).expect("the row was written")
+}
+
 fn arbitrary_steps(has_ttls: bool) -> impl Strategy<Value = Vec<Step>> {
     let action = prop_oneof![
         4 => (-9_i64..100).prop_map(Action::Increment),
@@ -231,7 +239,44 @@ fn deleted_keys_and_keys_written_with_a_ttl_stay_dead() {
     }
 }
 
+#[test]
+fn splice_copies_the_unchanged_entries() {
+    let set = |row: &CrdtRow, name, value: &'static str, now_ms| {
+        let update = operations([(name, FieldAction::Set(value.into()))]);
+        row.with_change(MergeStrategy::Record, owner_at(1, now_ms).dot, update.change, None)
+    };
+    let before = set(&set(&CrdtRow::default(), "a", "1", 1), "z", "2", 2);
+    let after = set(&before, "m", "3", 3);
+    let changed = Vec::from_iter(before.entries.symmetric_difference(&after.entries));
+    let with_other_last_value = |row: &CrdtRow| {
+        let mut bytes = encoding_of(row).to_vec();
+        *bytes.last_mut().expect("a value") = b'!';
+        Bytes::from(bytes)
+    };
+    let spliced = splice_row(&after, &with_other_last_value(&before), &changed);
+    assert_eq!(spliced, Some(with_other_last_value(&after)));
+}
+
 proptest! {
+    #[test]
+    fn spliced_row_equals_its_full_encoding(
+        merge in arbitrary_merge_strategy(),
+        steps in arbitrary_steps(true),
+    ) {
+        let history = History::run(merge, &steps);
+        let rows = history.states.iter().map(|state| &state.row);
+        let rows = rows.filter(|row| !row.clock.0.is_empty());
+        let rows = Vec::from_iter(rows.map(|row| (row, encoding_of(row))));
+        for (before, previous) in &rows {
+            for (after, encoding) in &rows {
+                let changed = Vec::from_iter(before.entries.symmetric_difference(&after.entries));
+                let has_same_writers = before.clock.0.keys().eq(after.clock.0.keys());
+                let expected = has_same_writers.then(|| encoding.clone());
+                prop_assert_eq!(splice_row(after, previous, &changed), expected);
+            }
+        }
+    }
+
     #[test]
     fn merge_is_a_semilattice(
         merge in arbitrary_merge_strategy(),
@@ -388,7 +433,7 @@ proptest! {
         let history = History::run(MergeStrategy::Record, &steps);
         let Some((delta, row)) = history.deltas.last() else { return Ok(()) };
         let encodings = [
-            row.to_record().and_then(|record| record.value).expect("the row was written"),
+            encoding_of(row),
             row.context().encode(),
             delta.encode(),
             encode_fields(&fields_at(row, 0)),

@@ -256,7 +256,7 @@ impl RowUpdate {
         let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
         let before = row.unwrap_or_default();
         let mut row = before.clone();
-        let result = self.apply_to_row(&mut row, owner);
+        let result = self.apply_to_row(&mut row, stored, owner);
         match &result {
             Ok(applied) => debug_assert_eq!(applied.delta, Delta::between(&before, &row)),
             Err(_) => debug_assert_eq!(row, before, "a rejected update must be undone"),
@@ -264,17 +264,19 @@ impl RowUpdate {
         result
     }
 
-    /// Applies the update to the owner's stored row, which is empty for a missing key.
+    /// Applies the update to the owner's stored row, which is empty for a missing key. `stored` must
+    /// be the record of `row`, or `None`.
     ///
     /// # Errors
     /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
     pub fn apply_to_row(
         &self,
         row: &mut CrdtRow,
+        stored: Option<&RowData>,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
         let mut undo_log = UndoLog::new(row);
-        let mut result = self.edit_row(row, &mut undo_log, owner);
+        let mut result = self.edit_row(row, stored, &mut undo_log, owner);
         match &mut result {
             Ok(applied) => applied.delta = undo_log.into_delta(row),
             Err(_) => undo_log.undo(row),
@@ -286,6 +288,7 @@ impl RowUpdate {
     fn edit_row(
         &self,
         row: &mut CrdtRow,
+        stored: Option<&RowData>,
         undo_log: &mut UndoLog,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
@@ -329,14 +332,14 @@ impl RowUpdate {
                 return Err(UpdateError::PriorReadRequired);
             }
         }
-        let record = row.to_record().ok_or(UpdateError::Corrupt)?;
+        let record = undo_log.encode(row, stored).ok_or(UpdateError::Corrupt)?;
         // The entries and their encoding are upper bounds, which spare most records the count.
         let may_exceed_limits = is_siblings
             || row.entries.len() > MAX_RECORD_ITEMS
             || record.value_len() > MAX_RECORD_BYTES;
         if adds_content && may_exceed_limits {
             let before = || RowSize::of(undo_log.entries_before(row), &lifetime_before);
-            self.check_limits(owner.merge, &before, RowSize::of(&row.entries, &lifetime))?;
+            self.check_limits(owner.merge, &before, RowSize::of(row.entries.iter(), &lifetime))?;
         }
         Ok(AppliedUpdate { record, delta: None, existed, is_empty, results, adds_content })
     }

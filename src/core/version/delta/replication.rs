@@ -4,10 +4,13 @@
 //! hints, fences and floors therefore treat it like that row. Its value starts with a byte that is
 //! not a row format version, so it is never [valid](is_valid_record) where a row is required.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{Delta, DeltaOutcome, with_dot};
 use crate::types::{Incarnation, MergeStrategy, RowData};
+use crate::version::dvv::splice::record_after_change;
 use crate::version::dvv::{Context, CrdtRow, Entry, MAX_FULL_ROW_BYTES, VersionVector};
 use crate::version::merging::{MergedRow, is_valid_record};
 
@@ -70,21 +73,25 @@ pub fn context_of_delta(delta: &RowData) -> Option<Context> {
 }
 
 /// Applies a delta to the stored row of the replica whose incarnation is `local`. Returns the new
-/// row's encoding, or `None` if the stored row already reflects the delta.
+/// row's encoding, or `None` if the stored row already reflects the delta. `stored_record` must be
+/// the record of `stored`, or `None`.
 ///
 /// # Errors
 /// Returns a [`DeltaError`] if the delta cannot be applied. `stored` is then unchanged.
 pub fn merge_delta(
     stored: &mut CrdtRow,
+    stored_record: Option<&RowData>,
     incoming: &RowData,
     local: Incarnation,
 ) -> Result<Option<MergedRow>, DeltaError> {
     let delta = decode(incoming).ok_or(DeltaError::Malformed)?;
-    match delta.apply(stored) {
+    let mut removed = BTreeSet::new();
+    match delta.apply_to_row(stored, &mut removed) {
         DeltaOutcome::Gap => Err(DeltaError::Gap),
         DeltaOutcome::Duplicate => Ok(None),
         DeltaOutcome::Applied => Ok(Some(MergedRow {
-            record: stored.to_record().ok_or(DeltaError::Malformed)?,
+            record: record_after_change(stored, stored_record, &delta.added, &removed)
+                .ok_or(DeltaError::Malformed)?,
             adds_content: delta.added.iter().any(Entry::is_content),
             has_lost_writes: delta.dot.writer.incarnation == local,
         })),
@@ -141,7 +148,8 @@ mod tests {
         assert!(is_valid_row_or_delta(MERGE, &delta) && !is_valid_record(MERGE, &delta));
         let row_of = |record: &RowData| CrdtRow::from_record(record).unwrap();
         let merge = |stored: Option<&RowData>| {
-            let merged = merge_delta(&mut stored.map(row_of).unwrap_or_default(), &delta, REPLICA);
+            let mut row = stored.map(row_of).unwrap_or_default();
+            let merged = merge_delta(&mut row, stored, &delta, REPLICA);
             merged.map(|merged| merged.map_or_else(|| stored.unwrap().clone(), |it| it.record))
         };
         assert_eq!(merge(None), Err(DeltaError::Gap));
@@ -151,11 +159,12 @@ mod tests {
         assert!(is_new_delta(MERGE, Some(&second), &delta));
         assert!(!is_new_delta(MERGE, Some(&third), &delta));
         assert!(!is_new_delta(MERGE, Some(&second), &third));
-        assert!(merge_delta(&mut row_of(&second), &delta, OWNER).unwrap().unwrap().has_lost_writes);
+        let own = merge_delta(&mut row_of(&second), None, &delta, OWNER);
+        assert!(own.unwrap().unwrap().has_lost_writes);
 
         let disguised = RowData { version: second.version, ..delta.clone() };
         assert_eq!(
-            merge_delta(&mut row_of(&second), &disguised, REPLICA),
+            merge_delta(&mut row_of(&second), None, &disguised, REPLICA),
             Err(DeltaError::Malformed)
         );
     }

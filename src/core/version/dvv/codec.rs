@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
+use super::entries::Entries;
 use super::{CrdtRow, Dot, Entry, Generation, Offset, Payload, TtlEntry, VersionVector, Writer};
 use crate::types::{Expiry, Incarnation, Timestamp};
 
@@ -85,23 +86,34 @@ impl WriterTable {
 }
 
 pub(super) fn encode_row(row: &CrdtRow) -> Bytes {
-    let mut out = Vec::with_capacity(estimate_row_bytes(row));
+    let start_bytes =
+        ROW_HEADER_BYTES + 2 * size_of::<u32>() + row.clock.0.len() * size_of::<Dot>();
+    let mut out = Vec::with_capacity(start_bytes + estimate_entries_bytes(row.entries.iter()));
+    put_row_start(&mut out, row);
+    put_entries(&mut out, &row.entries, &row.clock);
+    finish_row(out)
+}
+
+/// Encodes the part of a row that precedes its entries.
+pub(super) fn put_row_start(out: &mut Vec<u8>, row: &CrdtRow) {
     out.put_u8(FORMAT_VERSION);
     out.put_u16(row.height);
-    put_clock(&mut out, &row.clock);
-    put_entries(&mut out, &row.entries, &row.clock);
-    // The row may stay in a memtable, which is charged only for its length.
+    put_clock(out, &row.clock);
+}
+
+/// Frees the spare capacity. The row may stay in a memtable, which is charged only for its length.
+pub(super) fn finish_row(out: Vec<u8>) -> Bytes {
     Bytes::from(out.into_boxed_slice())
 }
 
-/// Returns about the size of a row's encoding. A large buffer that grows step by step would be
+/// Returns about the encoded size of sorted entries. A large buffer that grows step by step would be
 /// copied each time, to pages that the OS must clear first.
-fn estimate_row_bytes(row: &CrdtRow) -> usize {
+pub(super) fn estimate_entries_bytes<'a>(entries: impl Iterator<Item = &'a Entry>) -> usize {
     // The tag, the dot and two lengths.
     const ENTRY_BYTES: usize = 1 + DOT_BYTES + 2 * size_of::<u32>();
-    let mut bytes = ROW_HEADER_BYTES + 2 * size_of::<u32>() + row.clock.0.len() * size_of::<Dot>();
+    let mut bytes = 0;
     let mut previous: Option<&Entry> = None;
-    for entry in &row.entries {
+    for entry in entries {
         bytes += ENTRY_BYTES + entry.content_bytes();
         if previous.is_none_or(|previous| previous.field != entry.field) {
             bytes += entry.field.len();
@@ -119,7 +131,7 @@ fn estimate_row_bytes(row: &CrdtRow) -> usize {
 
 pub(super) fn decode_row(mut bytes: Bytes) -> Result<CrdtRow, CrdtDecodeError> {
     let mut row = take_row_start(&mut bytes)?;
-    row.entries = take_entries(&mut bytes, &row.clock)?;
+    row.entries = take_entries(&mut bytes, &row.clock)?.into();
     require(bytes.is_empty())?;
     Ok(row)
 }
@@ -128,7 +140,7 @@ pub(super) fn decode_row(mut bytes: Bytes) -> Result<CrdtRow, CrdtDecodeError> {
 pub(super) fn take_row_start(bytes: &mut Bytes) -> Result<CrdtRow, CrdtDecodeError> {
     take_format_version(bytes)?;
     let height = bytes.try_get_u16()?;
-    Ok(CrdtRow { clock: take_clock(bytes)?, entries: BTreeSet::new(), height })
+    Ok(CrdtRow { clock: take_clock(bytes)?, entries: Entries::default(), height })
 }
 
 /// An entry whose dot and payload have not been decoded.
@@ -144,22 +156,59 @@ pub(super) struct EncodedEntry<'a> {
     pub(super) body: &'a [u8],
 }
 
-impl EncodedEntry<'_> {
+impl<'a> EncodedEntry<'a> {
     /// Like [`Entry::is_content`].
     pub(super) fn is_content(&self) -> bool {
         matches!(self.kind, VALUE_TAG | ELEMENT_TAG | SUBTOTAL_TAG)
     }
+
+    /// Returns the element of a set, if the entry holds one.
+    pub(super) fn element(&self) -> Option<&'a [u8]> {
+        let body = self.body;
+        (self.kind == ELEMENT_TAG).then(|| &body[DOT_BYTES + size_of::<u32>()..])
+    }
+
+    /// Decodes the entry, which must have been found in `buffer`.
+    #[inline]
+    pub(super) fn decode(
+        self,
+        buffer: &Bytes,
+        writers: &WriterTable,
+    ) -> Result<Entry, CrdtDecodeError> {
+        let EncodedEntry { field, generation, kind, mut body, .. } = self;
+        let writer = writers.take(&mut body)?;
+        let dot = Dot { timestamp: take_timestamp(&mut body)?, writer };
+        let payload = take_payload(buffer, body, kind)?;
+        Ok(Entry { field: buffer.slice_ref(field), payload, dot, generation })
+    }
 }
 
-/// Passes each entry of a list to `visit`, and returns the bytes after the list. Allocates nothing,
-/// and checks only what it needs to find the next entry.
-pub(super) fn scan_entries<'a>(
-    mut bytes: &'a [u8],
-    mut visit: impl FnMut(EncodedEntry<'a>) -> Result<(), CrdtDecodeError>,
-) -> Result<&'a [u8], CrdtDecodeError> {
-    let mut field: &[u8] = &[];
-    let mut generation = Generation::default();
-    for _ in 0..bytes.try_get_u32()? {
+/// A position in a list of entries. It allocates nothing, and checks only what it needs to find the
+/// next entry.
+#[derive(Clone, Copy)]
+pub(super) struct EntryScanner<'a> {
+    /// The bytes from the next entry on.
+    pub(super) rest: &'a [u8],
+    /// The state after the last entry that was taken.
+    pub(super) headers: EntryHeaders<'a>,
+    remaining_entries: u32,
+}
+
+impl<'a> EntryScanner<'a> {
+    pub(super) fn new(mut rest: &'a [u8]) -> Result<EntryScanner<'a>, CrdtDecodeError> {
+        let remaining_entries = rest.try_get_u32()?;
+        Ok(EntryScanner { rest, headers: EntryHeaders::default(), remaining_entries })
+    }
+
+    /// Returns the next entry, or `None` at the end of the list.
+    #[inline(always)]
+    pub(super) fn take_entry(&mut self) -> Result<Option<EncodedEntry<'a>>, CrdtDecodeError> {
+        if self.remaining_entries == 0 {
+            return Ok(None);
+        }
+        self.remaining_entries -= 1;
+        let mut bytes = self.rest;
+        let EntryHeaders { mut field, mut generation } = self.headers;
         let tag = bytes.try_get_u8()?;
         let starts_field = tag & NEW_FIELD_FLAG != 0;
         if starts_field {
@@ -185,13 +234,14 @@ pub(super) fn scan_entries<'a>(
         };
         let body =
             bytes.split_off(..DOT_BYTES + payload_bytes).ok_or(CrdtDecodeError::Malformed)?;
-        visit(EncodedEntry { field, generation, starts_field, kind, body })?;
+        self.rest = bytes;
+        self.headers = EntryHeaders { field, generation };
+        Ok(Some(EncodedEntry { field, generation, starts_field, kind, body }))
     }
-    Ok(bytes)
 }
 
 /// Writes the start of each entry in a list, which depends on the previous entry.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct EntryHeaders<'a> {
     field: &'a [u8],
     generation: Generation,
@@ -230,36 +280,45 @@ pub(in crate::version) fn put_entries(
     put_count(out, entries.len());
     let mut headers = EntryHeaders::default();
     for entry in entries {
-        let kind = match &entry.payload {
-            Payload::Value(_) => VALUE_TAG,
-            Payload::Element(_) => ELEMENT_TAG,
-            Payload::Subtotal { .. } => SUBTOTAL_TAG,
-            Payload::Offset(offset) if offset.is_settled => SETTLED_OFFSET_TAG,
-            Payload::Offset(_) => OFFSET_TAG,
-            Payload::Ttl(TtlEntry::Created) => CREATED_TAG,
-            Payload::Ttl(TtlEntry::Expired(_)) => EXPIRED_TAG,
-            Payload::Ttl(TtlEntry::Inherited(_)) => INHERITED_TTL_TAG,
-            Payload::Ttl(TtlEntry::Requested(_)) => REQUESTED_TTL_TAG,
-        };
-        headers.put(out, kind, &entry.field, entry.generation);
-        writers.put(out, entry.dot.writer);
-        out.put_u64(entry.dot.timestamp.0);
-        match &entry.payload {
-            Payload::Value(bytes) | Payload::Element(bytes) => put_bytes(out, bytes),
-            Payload::Subtotal { run, sum } => {
-                out.put_u64(run.0);
-                out.put_i64(*sum);
-            }
-            Payload::Offset(offset) => {
-                put_writer(out, offset.writer);
-                out.put_u64(offset.through.0);
-                out.put_u64(offset.run.0);
-                out.put_i64(offset.sum);
-            }
-            Payload::Ttl(ttl) => {
-                if let Some(at) = ttl.expiry() {
-                    out.put_u64(at.0);
-                }
+        put_entry(out, &mut headers, &writers, entry);
+    }
+}
+
+pub(super) fn put_entry<'a>(
+    out: &mut Vec<u8>,
+    headers: &mut EntryHeaders<'a>,
+    writers: &WriterTable,
+    entry: &'a Entry,
+) {
+    let kind = match &entry.payload {
+        Payload::Value(_) => VALUE_TAG,
+        Payload::Element(_) => ELEMENT_TAG,
+        Payload::Subtotal { .. } => SUBTOTAL_TAG,
+        Payload::Offset(offset) if offset.is_settled => SETTLED_OFFSET_TAG,
+        Payload::Offset(_) => OFFSET_TAG,
+        Payload::Ttl(TtlEntry::Created) => CREATED_TAG,
+        Payload::Ttl(TtlEntry::Expired(_)) => EXPIRED_TAG,
+        Payload::Ttl(TtlEntry::Inherited(_)) => INHERITED_TTL_TAG,
+        Payload::Ttl(TtlEntry::Requested(_)) => REQUESTED_TTL_TAG,
+    };
+    headers.put(out, kind, &entry.field, entry.generation);
+    writers.put(out, entry.dot.writer);
+    out.put_u64(entry.dot.timestamp.0);
+    match &entry.payload {
+        Payload::Value(bytes) | Payload::Element(bytes) => put_bytes(out, bytes),
+        Payload::Subtotal { run, sum } => {
+            out.put_u64(run.0);
+            out.put_i64(*sum);
+        }
+        Payload::Offset(offset) => {
+            put_writer(out, offset.writer);
+            out.put_u64(offset.through.0);
+            out.put_u64(offset.run.0);
+            out.put_i64(offset.sum);
+        }
+        Payload::Ttl(ttl) => {
+            if let Some(at) = ttl.expiry() {
+                out.put_u64(at.0);
             }
         }
     }
@@ -274,30 +333,28 @@ pub(in crate::version) fn take_entries(
     let mut entries: Vec<Entry> = Vec::new();
     let mut previous_field: &[u8] = &[];
     let buffer = bytes.clone();
-    let rest = scan_entries(&buffer, |encoded| {
-        let EncodedEntry { field, generation, starts_field, kind, mut body } = encoded;
-        let writer = writers.take(&mut body)?;
-        let dot = Dot { timestamp: take_timestamp(&mut body)?, writer };
-        let payload = take_payload(&buffer, body, kind)?;
-        let is_consistent = match &payload {
-            Payload::Offset(offset) => offset.through <= dot.timestamp,
+    let mut scanner = EntryScanner::new(&buffer)?;
+    while let Some(encoded) = scanner.take_entry()? {
+        let EncodedEntry { field, starts_field, .. } = encoded;
+        let entry = encoded.decode(&buffer, &writers)?;
+        let is_consistent = match &entry.payload {
+            Payload::Offset(offset) => offset.through <= entry.dot.timestamp,
             Payload::Ttl(_) => field.is_empty(),
             Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => true,
         };
-        let entry = Entry { field: buffer.slice_ref(field), payload, dot, generation };
         let is_sorted = match starts_field {
             true => previous_field < field,
             false => entries.last().is_none_or(|last| *last < entry),
         };
+        require(is_consistent && is_sorted && clock.covers(entry.dot))?;
         previous_field = field;
         entries.push(entry);
-        require(is_consistent && is_sorted && clock.covers(dot))
-    })?;
-    bytes.advance(buffer.len() - rest.len());
+    }
+    bytes.advance(buffer.len() - scanner.rest.len());
     Ok(BTreeSet::from_iter(entries))
 }
 
-/// Decodes a payload that [`scan_entries`] has found in `buffer`.
+/// Decodes a payload that an [`EntryScanner`] has found in `buffer`.
 fn take_payload(buffer: &Bytes, mut payload: &[u8], tag: u8) -> Result<Payload, CrdtDecodeError> {
     let bytes = &mut payload;
     Ok(match tag {

@@ -197,7 +197,7 @@ impl CrdtRow {
     /// none is selected.
     pub fn context_for(&self, selected: &BTreeSet<Bytes>) -> Context {
         if selected.is_empty() {
-            return Context::new(self.clock.clone(), &self.entries);
+            return Context::new(self.clock.clone(), self.entries.iter());
         }
         let entries = selected.iter().flat_map(|field| self.counter_entries(field));
         Context::new(self.clock.clone(), entries)

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::CrdtDecodeError;
 use super::codec::{
-    DOT_BYTES, EntryHeaders, VALUE_TAG, put_bytes, put_count, require, scan_entries, take_row_start,
+    DOT_BYTES, EntryHeaders, EntryScanner, VALUE_TAG, put_bytes, put_count, require, take_row_start,
 };
 use crate::plant;
 use crate::types::RowData;
@@ -41,7 +41,8 @@ pub fn excerpt_of(
     let mut is_selected = true;
     let mut with_content = BTreeSet::new();
     let mut latest_with_content = None;
-    let rest = scan_entries(&entries, |entry| {
+    let mut scanner = EntryScanner::new(&entries)?;
+    while let Some(entry) = scanner.take_entry()? {
         if entry.starts_field {
             is_selected = false;
             while let Some(name) = names.next_if(|name| *name <= entry.field) {
@@ -61,12 +62,11 @@ pub fn excerpt_of(
             // Ascending values keep the placeholders of one field sorted.
             put_bytes(&mut out, &count.to_be_bytes());
         } else {
-            return Ok(());
+            continue;
         }
         count += 1;
-        Ok(())
-    })?;
-    require(rest.is_empty())?;
+    }
+    require(scanner.rest.is_empty())?;
     out[count_at..][..size_of::<u32>()].copy_from_slice(&count.to_be_bytes());
     Ok(RowData { value: Some(Bytes::from(out)), ..*record })
 }

@@ -127,17 +127,12 @@ fn group_by_overlap(generations: &Generations) -> Vec<Lifetime> {
 /// Returns the generations of a row, without those of removed keys.
 fn generations_of(row: &CrdtRow) -> Generations {
     let mut generations = Generations::new();
-    let mut ttl_entries = Vec::new();
-    let mut latest_with_content = None;
-    for entry in &row.entries {
-        // Nearly all entries of a large record add nothing to what the previous one has shown.
-        if entry.is_content()
-            && latest_with_content.replace(entry.generation) == Some(entry.generation)
-        {
-            continue;
-        }
+    for generation in row.entries.generations_with_content() {
+        generations.entry(generation).or_default().has_content = true;
+    }
+    let ttl_entries = Vec::from_iter(row.ttl_entries());
+    for entry in &ttl_entries {
         let own = generations.entry(entry.generation).or_default();
-        own.has_content |= entry.is_content();
         if let Payload::Ttl(ttl) = entry.payload {
             own.ttl.is_intact |= ttl == TtlEntry::Created;
             plant!(DeletedTtlAppliesToSuccessor, own.ttl.is_intact = true);
@@ -147,7 +142,6 @@ fn generations_of(row: &CrdtRow) -> Generations {
                 TtlEntry::Expired(at) if own.ttl.is_intact => Some(at),
                 _ => own.ended_at.filter(|at| ttl.expiry() <= Some(*at)),
             };
-            ttl_entries.push(entry);
         }
     }
     // An update writes the same TTL entry to every generation of a lifetime. An empty generation
@@ -187,7 +181,7 @@ fn generations_of(row: &CrdtRow) -> Generations {
 /// merged row then has an expiry, and none of those is later than `expiry`.
 pub(in crate::version) fn expires_in_every_merge(row: &CrdtRow, expiry: Expiry) -> bool {
     let mut expiring = BTreeSet::new();
-    for entry in &row.entries {
+    for entry in row.ttl_entries() {
         if let Payload::Ttl(ttl) = entry.payload
             && let Some(at) = ttl.expiry()
         {

@@ -167,7 +167,7 @@ impl ReplicatedKey {
         }
         let state = owner_at(owner as u64, self.now_ms);
         let state = OwnerState { merge: self.merge, floor: self.floor, ..state };
-        update.apply_to_row(row, state).map(|applied| (applied.existed, applied.results))
+        update.apply_to_row(row, None, state).map(|applied| (applied.existed, applied.results))
     }
 
     fn update_for(&self, request: &Request) -> RowUpdate {
@@ -228,7 +228,7 @@ impl ReplicatedKey {
         for (change, ms) in changes_that_write(content).into_iter().zip(1..) {
             let update = RowUpdate { expiry: content.expires_at, ..RowUpdate::new(change) };
             let owner = OwnerState { merge: self.merge, ..owner_at(0, ms) };
-            update.apply_to_row(&mut row, owner).expect("the content is valid");
+            update.apply_to_row(&mut row, None, owner).expect("the content is valid");
         }
         row
     }

@@ -228,7 +228,7 @@ impl<'a> RowEditor<'a> {
     /// passed that entry too, this row has those increments. If it still has no subtotal of the
     /// run, none can arrive.
     pub(super) fn prune_offsets(&mut self, floor: Timestamp) {
-        let prunable = self.row.entries.iter().filter_map(|entry| {
+        let prunable = self.row.entries.offsets().iter().filter_map(|entry| {
             let Payload::Offset(offset) = entry.payload else { return None };
             let is_in_run = |other: &Entry| {
                 other.dot.writer == offset.writer
@@ -428,9 +428,7 @@ impl<'a> RowEditor<'a> {
     }
 
     fn ttl_entries(&self, is_selected: impl Fn(&Entry) -> bool) -> Vec<Entry> {
-        let bare = Bytes::new();
-        let entries = self.row.entries_from(&bare, Payload::Ttl(TtlEntry::Created));
-        entries.filter(|entry| is_selected(entry)).cloned().collect()
+        self.row.ttl_entries().filter(|entry| is_selected(entry)).cloned().collect()
     }
 
     fn add_ttl(&mut self, generation: Generation, ttl: TtlEntry) {

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::types::RowData;
 use crate::version::delta::Delta;
+use crate::version::dvv::splice::record_after_change;
 use crate::version::dvv::{CrdtRow, Entry, VersionVector};
 
 /// The difference between a row and its state before the update.
@@ -33,7 +35,7 @@ impl UndoLog {
 
     /// Removes an entry from `row`, and returns whether it was there.
     pub(super) fn remove(&mut self, row: &mut CrdtRow, entry: &Entry) -> bool {
-        let Some(entry) = row.entries.take(entry) else { return false };
+        let Some(entry) = row.entries.remove(entry) else { return false };
         if !self.added.remove(&entry) {
             self.removed.insert(entry);
         }
@@ -47,6 +49,11 @@ impl UndoLog {
     /// Returns the entries that `row` had before the update, in order.
     pub(super) fn entries_before<'a>(&'a self, row: &'a CrdtRow) -> BTreeSet<&'a Entry> {
         row.entries.difference(&self.added).chain(&self.removed).collect()
+    }
+
+    /// Encodes `row`, whose record before the update was `previous`.
+    pub(super) fn encode(&self, row: &CrdtRow, previous: Option<&RowData>) -> Option<RowData> {
+        record_after_change(row, previous, &self.added, &self.removed)
     }
 
     pub(super) fn undo(self, row: &mut CrdtRow) {

@@ -380,9 +380,10 @@ impl<'s> BatchMerger<'s> {
         let mut decoded = stored.and_then(|record| self.hot_rows.take(location, record));
         // A hot row must not keep the peer's frame alive.
         let delta = RowData { value: delta.value.as_deref().map(Bytes::copy_from_slice), ..*delta };
-        let mut missing = CrdtRow::default();
-        let row = decoded.as_mut().map_or(&mut missing, |it| &mut it.row);
-        let merged = merge_delta(row, &delta, local);
+        let merged = match &mut decoded {
+            Some(decoded) => merge_delta(&mut decoded.row, stored, &delta, local),
+            None => merge_delta(&mut CrdtRow::default(), None, &delta, local),
+        };
         if let (Some(decoded), Ok(Some(merged))) = (&mut decoded, &merged) {
             decoded.set_record(&merged.record, delta.value_len());
         }
@@ -424,7 +425,7 @@ impl<'s> BatchMerger<'s> {
         }
         let mut missing = CrdtRow::default();
         let row = decoded.as_mut().map_or(&mut missing, |it| &mut it.row);
-        let applied = match client.update.apply_to_row(row, owner) {
+        let applied = match client.update.apply_to_row(row, stored, owner) {
             Ok(applied) => applied,
             Err(error) => {
                 self.hot_rows.put_back(decoded);
