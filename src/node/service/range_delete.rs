@@ -69,17 +69,21 @@ pub enum BatchExtent {
     Ordinary,
     /// Up to [`MAX_KEY_PAGE_ROWS`] keys of a quorum keyspace. A page seeks in every partition, so a
     /// larger one costs less for each key.
+    ///
+    /// The page has the ordinary size if each key needs its own write, because the request could
+    /// then run out of time and drop most of it. It also does while writes are paced, because the
+    /// pacer charges a request for an ordinary batch.
     LargePage,
     /// A batch of one shard.
     Shard(ShardBatch),
 }
 
 impl BatchExtent {
-    fn max_listed_keys(self) -> u32 {
-        match self {
-            BatchExtent::LargePage => MAX_KEY_PAGE_ROWS,
-            BatchExtent::Ordinary | BatchExtent::Shard(_) => MAX_BATCH_KEYS as u32,
-        }
+    fn max_listed_keys(self, admitted: &Admitted<'_>) -> u32 {
+        let is_large = self == BatchExtent::LargePage
+            && keyspace_with_shared_writes(admitted).is_some()
+            && !admitted.attached.write_pacer.is_active();
+        if is_large { MAX_KEY_PAGE_ROWS } else { MAX_BATCH_KEYS as u32 }
     }
 }
 
@@ -276,7 +280,7 @@ impl RangeDeleteService {
         let range = ListRange {
             keys: keys.clone(),
             direction: Direction::Forward,
-            max_rows: extent.max_listed_keys(),
+            max_rows: extent.max_listed_keys(&context.admitted),
             max_bytes: MAX_LIST_PAGE_BYTES,
             keys_only: true,
         };
