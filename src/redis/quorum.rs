@@ -40,7 +40,6 @@ use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
 use coterie_redis_engine::scan::{ScanTarget, parse_cursor};
 use coterie_redis_engine::table;
 use futures_util::FutureExt;
-use futures_util::future::{OptionFuture, join};
 
 use crate::binary_names::{from_stored_name, to_stored_name};
 use crate::database::Database;
@@ -49,9 +48,6 @@ use crate::scan_filters::{inline_type_name, scan_entries};
 
 /// Maximum number of single-key commands that one connection has in flight.
 const MAX_CONCURRENT_COMMANDS: usize = 256;
-
-/// Fewer commands delay the second wave too little to be worth messages of their own.
-const MIN_COMMANDS_BESIDE_WAVES: usize = 32;
 
 /// The part of a command that concerns one key.
 struct KeyCommand<'a> {
@@ -197,65 +193,36 @@ async fn execute_concurrently<K: Ord>(
 ) {
     let first = replies.len();
     replies.resize(first + commands.len(), RespValue::Null);
-    let plan = WavePlan::new(commands.len(), |position| order_by(commands[position].key));
-    let beside = (!plan.beside.is_empty())
-        .then(|| Box::pin(execute_together(database, commands, &plan.beside)));
-    let waves = async {
-        for wave in &plan.waves {
-            for positions in wave.chunks(MAX_CONCURRENT_COMMANDS) {
-                let finished = execute_together(database, commands, positions).await;
-                for (position, reply) in positions.iter().zip(finished) {
-                    replies[first + position] = reply;
-                }
+    let waves = divide_into_waves(commands.iter().map(|command| order_by(command.key)));
+    for wave in &waves {
+        for positions in wave.chunks(MAX_CONCURRENT_COMMANDS) {
+            let together = Vec::from_iter(positions.iter().map(|position| &commands[*position]));
+            for (position, reply) in
+                positions.iter().zip(execute_together(database, &together).await)
+            {
+                replies[first + position] = reply;
             }
         }
-    };
-    // The waves need several round trips, so they are polled first.
-    let ((), finished) = join(waves, OptionFuture::from(beside)).await;
-    for (position, reply) in plan.beside.iter().zip(finished.unwrap_or_default()) {
-        replies[first + position] = reply;
     }
 }
 
-/// The positions of commands, divided so that those with the same value run in order.
-struct WavePlan {
-    /// The first occurrence of each value, then the second, and so on.
-    waves: Vec<Vec<usize>>,
-    /// Values that occur only once. They run beside the waves, which do not wait for them.
-    beside: Vec<usize>,
-}
-
-impl WavePlan {
-    fn new<K: Ord>(count: usize, value_at: impl Fn(usize) -> K) -> WavePlan {
-        let mut waves: Vec<Vec<usize>> = Vec::new();
-        let mut occurrences = BTreeMap::new();
-        for position in 0..count {
-            let earlier: &mut usize = occurrences.entry(value_at(position)).or_default();
-            match waves.get_mut(*earlier) {
-                Some(wave) => wave.push(position),
-                None => waves.push(vec![position]),
-            }
-            *earlier += 1;
+/// Returns the positions of the first occurrence of each value, then of the second, and so on.
+fn divide_into_waves<K: Ord>(values: impl Iterator<Item = K>) -> Vec<Vec<usize>> {
+    let mut waves: Vec<Vec<usize>> = Vec::new();
+    let mut occurrences = BTreeMap::new();
+    for (position, value) in values.enumerate() {
+        let earlier: &mut usize = occurrences.entry(value).or_default();
+        match waves.get_mut(*earlier) {
+            Some(wave) => wave.push(position),
+            None => waves.push(vec![position]),
         }
-        let mut beside = Vec::new();
-        if let [first, second, ..] = &mut waves[..]
-            && first.len() <= MAX_CONCURRENT_COMMANDS
-            && first.len() - second.len() >= MIN_COMMANDS_BESIDE_WAVES
-        {
-            beside.extend(first.extract_if(.., |position| occurrences[&value_at(*position)] == 1));
-        }
-        WavePlan { waves, beside }
+        *earlier += 1;
     }
+    waves
 }
 
-/// Executes the independent commands at `selected`, whose requests share their messages to the
-/// replicas.
-async fn execute_together(
-    database: &Database<'_>,
-    commands: &[KeyCommand<'_>],
-    selected: &[usize],
-) -> Vec<RespValue> {
-    let commands = &Vec::from_iter(selected.iter().map(|position| &commands[*position]));
+/// Executes independent commands, whose requests share their messages to the replicas.
+async fn execute_together(database: &Database<'_>, commands: &[&KeyCommand<'_>]) -> Vec<RespValue> {
     let mut stages = Vec::from_iter(commands.iter().map(|command| Stage::first(database, command)));
     loop {
         let mut positions = Vec::new();
@@ -685,18 +652,7 @@ mod tests {
 
     #[test]
     fn equal_values_are_in_successive_waves() {
-        let plan = WavePlan::new(6, |position| b"abacba"[position]);
-        assert_eq!(plan.waves, [vec![0, 1, 3], vec![2, 4], vec![5]]);
-        assert!(plan.beside.is_empty());
-    }
-
-    #[test]
-    fn many_unique_values_run_beside_the_waves_within_the_concurrency_limit() {
-        let with_one_repetition = |values| WavePlan::new(values + 1, |position| position % values);
-        let plan = with_one_repetition(MAX_CONCURRENT_COMMANDS);
-        assert_eq!(plan.waves, [[0], [MAX_CONCURRENT_COMMANDS]]);
-        assert_eq!(plan.beside, Vec::from_iter(1..MAX_CONCURRENT_COMMANDS));
-        assert!(with_one_repetition(MAX_CONCURRENT_COMMANDS + 1).beside.is_empty());
-        assert!(WavePlan::new(100, |position| position).beside.is_empty());
+        let waves = divide_into_waves("abacba".chars());
+        assert_eq!(waves, [vec![0, 1, 3], vec![2, 4], vec![5]]);
     }
 }
