@@ -16,9 +16,7 @@ use coterie_core::kv::{
     BatchWrite, CausalToken, Operation, Outcome, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::cursor::CursorScope;
-use coterie_core::listing::{
-    Direction, KeyRange, ListRange, MAX_KEY_PAGE_ROWS, MAX_LIST_PAGE_BYTES, Page,
-};
+use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
 use coterie_core::shard::range_delete::{BatchSize, MAX_BATCH_BYTES, MAX_BATCH_KEYS};
 use coterie_core::types::{Key, KeyspaceId, PartitionId, Version};
 use futures_util::future::join_all;
@@ -60,31 +58,6 @@ pub struct DeletedBatch {
     pub deleted: u64,
     /// The cursor for the next request, or `None` if the whole range has been deleted.
     pub cursor: Option<String>,
-}
-
-/// How much of its range a request deletes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BatchExtent {
-    /// Up to [`MAX_BATCH_KEYS`] keys.
-    Ordinary,
-    /// Up to [`MAX_KEY_PAGE_ROWS`] keys of a quorum keyspace. A page seeks in every partition, so a
-    /// larger one costs less for each key.
-    ///
-    /// The page has the ordinary size if each key needs its own write, because the request could
-    /// then run out of time and drop most of it. It also does while writes are paced, because the
-    /// pacer charges a request for an ordinary batch.
-    LargePage,
-    /// A batch of one shard.
-    Shard(ShardBatch),
-}
-
-impl BatchExtent {
-    fn max_listed_keys(self, admitted: &Admitted<'_>) -> u32 {
-        let is_large = self == BatchExtent::LargePage
-            && keyspace_with_shared_writes(admitted).is_some()
-            && !admitted.attached.write_pacer.is_active();
-        if is_large { MAX_KEY_PAGE_ROWS } else { MAX_BATCH_KEYS as u32 }
-    }
 }
 
 /// Restricts a request to one shard, whose keys then need not be listed first.
@@ -145,16 +118,16 @@ impl RangeDeleteService {
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
-        self.delete_range_in(BatchExtent::Ordinary, request, options).await
+        self.delete_range_in(None, request, options).await
     }
 
-    /// Like [`Self::delete_range`], with a batch of the given `extent`.
+    /// Like [`Self::delete_range`], but only in `shard` if that is given.
     ///
     /// # Errors
-    /// Also [`RequestError::KeyspaceRestoring`] if another keyspace has replaced that of a shard.
+    /// Also [`RequestError::KeyspaceRestoring`] if another keyspace has replaced that of `shard`.
     pub async fn delete_range_in(
         &self,
-        extent: BatchExtent,
+        shard: Option<ShardBatch>,
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
@@ -165,7 +138,7 @@ impl RangeDeleteService {
         };
         let scope = Scope::Range { bounds: &request.bounds, access };
         let described = DataRequest { operation, options: &options, scope };
-        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request, extent));
+        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request, shard));
         let result = self.requests.serve(&described, delete).await;
         let may_have_deleted = match &result {
             Ok(batch) => batch.deleted > 0,
@@ -189,7 +162,7 @@ impl RangeDeleteService {
         &self,
         admitted: Admitted<'_>,
         request: &DeleteRangeRequest,
-        extent: BatchExtent,
+        shard: Option<ShardBatch>,
     ) -> Result<DeletedBatch, RequestError> {
         let mut context = RangeContext::new(admitted, &request.bounds)?;
         let KeyBounds { prefix, start, end } = &request.bounds;
@@ -199,15 +172,14 @@ impl RangeDeleteService {
             return Err(RequestError::invalid_field("all", problem));
         }
         let keyspace = context.admitted.keyspace.keyspace_id();
-        let mut size = BatchSize::Ordinary;
-        if let BatchExtent::Shard(batch) = extent {
+        if let Some(batch) = shard {
             if batch.keyspace != keyspace {
                 let name = context.admitted.options().keyspace_name().to_owned();
                 return Err(RequestError::KeyspaceRestoring { name });
             }
             context.partitions = vec![batch.shard];
-            size = batch.size;
         }
+        let size = shard.map_or(BatchSize::Ordinary, |batch| batch.size);
         let keys = request.bounds.to_range();
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
@@ -225,7 +197,7 @@ impl RangeDeleteService {
         let DeleteProgress { deleted, resume_at } =
             match (idempotency_key, &context.admitted.keyspace) {
                 _ if request.dry_run => {
-                    let page = self.list_batch(&context, &remaining, extent).await?;
+                    let page = self.list_batch(&context, &remaining).await?;
                     DeleteProgress::through(page.reached.as_ref(), page.rows.len() as u64)
                 }
                 (Some(key), _) => delete_once(&context, remaining, request.atomic, key).await?,
@@ -233,7 +205,7 @@ impl RangeDeleteService {
                     self.delete_in_one_shard(&context, strong, remaining, request.atomic, size)
                         .await?
                 }
-                (None, _) => self.delete_listed_keys(&context, remaining, extent).await?,
+                (None, _) => self.delete_listed_keys(&context, remaining).await?,
             };
         if request.atomic && !request.dry_run && resume_at.is_some() {
             let problem = format!(
@@ -262,8 +234,7 @@ impl RangeDeleteService {
     ) -> Result<DeleteProgress, RequestError> {
         #[cfg(any(test, feature = "testing"))]
         coterie_core::plant!(RangeDeleteEndsAtListedKey, let keys =
-            planted::end_at_listed_key(
-                &keys, &self.list_batch(context, &keys, BatchExtent::Ordinary).await?));
+            planted::end_at_listed_key(&keys, &self.list_batch(context, &keys).await?));
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
@@ -275,12 +246,11 @@ impl RangeDeleteService {
         &self,
         context: &RangeContext<'_>,
         keys: &KeyRange,
-        extent: BatchExtent,
     ) -> Result<Page<ListedRow>, RequestError> {
         let range = ListRange {
             keys: keys.clone(),
             direction: Direction::Forward,
-            max_rows: extent.max_listed_keys(&context.admitted),
+            max_rows: MAX_BATCH_KEYS as u32,
             max_bytes: MAX_LIST_PAGE_BYTES,
             keys_only: true,
         };
@@ -296,9 +266,8 @@ impl RangeDeleteService {
         &self,
         context: &RangeContext<'_>,
         keys: KeyRange,
-        extent: BatchExtent,
     ) -> Result<DeleteProgress, RequestError> {
-        let Page { mut rows, reached } = self.list_batch(context, &keys, extent).await?;
+        let Page { mut rows, reached } = self.list_batch(context, &keys).await?;
         let listed = match &reached {
             Some(reached) => keys.through(reached, Direction::Forward),
             None => keys,

@@ -17,7 +17,7 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_node::frontend::batch::call_many;
 use coterie_node::service::Node;
-use coterie_node::service::range_delete::{BatchExtent, DeleteRangeRequest, DeletedBatch};
+use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
 use coterie_test_support::linearizability::history::{self, Call, Verdict};
 use coterie_test_support::linearizability::search::check_history;
 use coterie_test_support::parallel::map_in_parallel;
@@ -159,26 +159,6 @@ fn range_delete_of_hundreds_of_keys_takes_a_few_writes() {
         let writes = captured.iter().filter(|sent| matches!(sent.message, Message::Write(_)));
         assert_eq!(writes.count(), 4, "two chunks, for two other replicas");
         assert_eq!(read_values(&node, QUORUM, &keys).await, vec![None; keys.len()]);
-        cluster.shut_down();
-    });
-}
-
-#[test]
-fn only_a_large_page_deletes_more_than_an_ordinary_batch() {
-    run_in_virtual_time(async {
-        let cluster = start_cluster(3, &SimRng::new(1)).await;
-        let node = node_on(&cluster, 0);
-        for keys in numbered_keys(2200).chunks(200) {
-            send_to_all(&node, QUORUM, keys, put("v")).await;
-        }
-        cluster.scheduler.sleep(Duration::from_millis(50)).await;
-        let delete = |extent| {
-            let request = DeleteRangeRequest { all: true, ..DeleteRangeRequest::default() };
-            node.range_deletes.delete_range_in(extent, request, options(QUORUM).into())
-        };
-        assert_eq!(delete(BatchExtent::Ordinary).await.map(|batch| batch.deleted), Ok(1000));
-        let rest = delete(BatchExtent::LargePage).await;
-        assert_eq!(rest, Ok(DeletedBatch { deleted: 1200, cursor: None }));
         cluster.shut_down();
     });
 }
