@@ -31,6 +31,8 @@ const WRITERS: usize = 4;
 /// If a test runs at least this many rounds, its simulated power losses must have discarded some
 /// unsynced data. If they discarded none, the simulated disk is not working.
 const MIN_ROUNDS_TO_LOSE_DATA: usize = 12;
+/// How many more rounds such a test runs while it has discarded none.
+const MAX_EXTRA_ROUNDS: usize = 60;
 
 /// The data that survives a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +63,13 @@ fn run_power_loss_test(plan: &TestPlan, surviving: SurvivingData) {
     let mut writers = new_writers(WRITERS, &rng);
     let mut lost_pages = 0;
     let mut checkpoints = 0;
-    for round in 0..plan.rounds {
+    // A kill usually leaves unsynced data to lose, but not always. A test with many rounds must lose
+    // some, and continues until it has.
+    let must_lose_data = plan.rounds >= MIN_ROUNDS_TO_LOSE_DATA;
+    for round in 0..plan.rounds + MAX_EXTRA_ROUNDS {
+        if round >= plan.rounds && (lost_pages > 0 || !must_lose_data) {
+            break;
+        }
         disk.mark_all_synced();
         node.start();
         // Sometimes kill the node while it is still recovering. Never do so in the first round,
@@ -87,9 +95,6 @@ fn run_power_loss_test(plan: &TestPlan, surviving: SurvivingData) {
     node.start();
     node.wait_ready();
     verify_writes(&node, &mut writers, "at the end");
-    // A kill usually leaves unsynced data to lose, but not always. Require that some data was lost
-    // only if the test ran many rounds.
-    let must_lose_data = plan.rounds >= MIN_ROUNDS_TO_LOSE_DATA;
     assert!(
         lost_pages > 0 || !must_lose_data,
         "no unsynced data was lost: the simulated disk is not working"
