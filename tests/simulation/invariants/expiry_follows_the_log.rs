@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use coterie_core::raft::entry::Payload;
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::shard::load::LoadBatch;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{Expiry, GroupId, Key, KeyspaceId, LogIndex, Revision, Timestamp};
 use coterie_node::context::observer::AppliedEntry;
@@ -45,8 +46,11 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let mut violations = Vec::new();
     for ((group, index), observed) in &run.strong.applied {
         if *group != GroupId::SYSTEM {
-            let mismatch =
-                groups.entry(*group).or_default().apply_and_check_entry(*index, observed);
+            let mismatch = groups.entry(*group).or_default().apply_and_check_entry(
+                group.keyspace,
+                *index,
+                observed,
+            );
             violations.extend(
                 mismatch.map(|mismatch| format!("group {group}, entry {index}: {mismatch}")),
             );
@@ -60,6 +64,7 @@ impl GroupModel {
     /// observed log are not checked.
     fn apply_and_check_entry(
         &mut self,
+        keyspace: KeyspaceId,
         index: LogIndex,
         observed: &AppliedEntry,
     ) -> Option<String> {
@@ -76,9 +81,12 @@ impl GroupModel {
         self.time_ms = self.time_ms.max(timestamp.wall_ms());
         let command = command?;
         let ttl_start_ms = command.ttl_start_ms.max(self.time_ms);
-        let Operation::Write(operations) = command.operation else { return None };
         let reply = CommandReply::decode(observed.reply.as_ref()?).ok()?;
         let CommandReply::Written { revision, results } = reply else { return None };
+        if let Operation::Load(batch) = &command.operation {
+            self.load(keyspace, batch);
+        }
+        let Operation::Write(operations) = command.operation else { return None };
         if revision > self.revision {
             return Some(format!(
                 "revision {revision} is ahead of the log's timestamps, which imply {}",
@@ -101,6 +109,18 @@ impl GroupModel {
             }
         }
         None
+    }
+
+    /// Adds the values of a restore whose keys have none.
+    fn load(&mut self, keyspace: KeyspaceId, batch: &LoadBatch) {
+        let now_ms = self.time_ms;
+        let is_live = |expiry: &ExpiresAt| expiry.is_none_or(|expiry| now_ms < expiry.0);
+        for (key, value) in batch.values.iter().filter(|(_, value)| is_live(&value.expires_at)) {
+            let key = (keyspace, key.clone());
+            if !self.expiries.get(&key).is_some_and(is_live) {
+                self.expiries.insert(key, value.expires_at);
+            }
+        }
     }
 
     /// Applies an operation to the model. Returns whether the key had a value before the operation,
