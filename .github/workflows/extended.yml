@@ -24,7 +24,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The step `upgrade-rc1` builds an earlier commit.
+          # The upgrade steps build earlier commits.
           fetch-depth: 0
       - uses: ./.github/actions/setup
       # As root, so that no step is skipped: some install packages or mount file systems.

@@ -257,8 +257,12 @@ pub(crate) const STEPS: &[Step] = &[
         "extended",
         "upgrade-rc1",
         "Upgrade clusters of 0.1.0-rc.1 by following the guide",
-        || command(&format!("bash .ci/release-candidate.sh {CARGO_TEST}")).run_tests(),
+        || upgrade_from("a1f034a2", "release_candidate::"),
     )
+    .timeout_minutes(60),
+    Step::new("extended", "upgrade-previous", "Upgrade a loaded cluster of 0.1.0", || {
+        upgrade_from("13cd1f3c", "previous_release::")
+    })
     .timeout_minutes(60),
     Step::new(
         "extended",
@@ -368,7 +372,7 @@ const TEST_FEATURES: [(&str, &str); 2] =
     [("testing", "--workspace"), ("test-util", "-p coterie-server -p coterie-bench")];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 15] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 16] = [
     "addresses::",
     "advertised::",
     "backup_chains::",
@@ -378,6 +382,7 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 15] = [
     "large_values::",
     "memory::",
     "page::",
+    "previous_release::",
     "region_outage::",
     "registers::",
     "release_candidate::",
@@ -409,6 +414,11 @@ fn env_or(name: &str, default: &str) -> String {
 /// Builds all test targets with one command, so that they compile in parallel.
 fn build_tests() -> Result<()> {
     cargo_test("--no-run --lib --test *").run()
+}
+
+/// Runs the cluster tests that match `filter`, with the binary of an earlier commit.
+fn upgrade_from(commit: &str, filter: &str) -> Result<()> {
+    command(&format!("bash .ci/old-version.sh {commit} {filter} {CARGO_TEST}")).run_tests()
 }
 
 /// Runs a script that needs the `coterie` binary.

@@ -73,6 +73,7 @@ mod overload;
 mod overview;
 mod page;
 mod pipeline;
+mod previous_release;
 mod proxy;
 mod quorum_changes;
 mod quorum_feed;

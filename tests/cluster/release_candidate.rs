@@ -1,6 +1,6 @@
 //! Upgrades clusters of version 0.1.0-rc.1 by following `docs/how-to/restart-and-upgrade.md`.
 //!
-//! `.ci/release-candidate.sh` builds the old binary. Commands for an old node use the old CLI.
+//! `.ci/old-version.sh` builds the old binary. Commands for an old node use the old CLI.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,12 +42,12 @@ const FEED_KEYSPACES: [&str; 2] = ["plain", "strong"];
 /// The number of keys in the keyspace `single`, which has one replica.
 const SLOPPY_KEYS: usize = 32;
 
-fn old_binary() -> Option<PathBuf> {
-    Some(std::env::var_os("COTERIE_RC1_BINARY").expect("COTERIE_RC1_BINARY is set").into())
+pub(crate) fn old_binary() -> Option<PathBuf> {
+    Some(std::env::var_os("COTERIE_OLD_BINARY").expect("COTERIE_OLD_BINARY is set").into())
 }
 
 /// Starts three encrypted nodes that alternate between the two storage engines.
-fn start_cluster(binary: Option<PathBuf>) -> Cluster {
+pub(crate) fn start_cluster(binary: Option<PathBuf>) -> Cluster {
     let mut cluster = Cluster::prepare(3, &SERVE_ARGUMENTS);
     let data_key = write_key_file(&cluster, '7');
     let backup_key = write_key_file(&cluster, '8').replace("--encryption", "--backup");
@@ -73,7 +73,7 @@ fn stop_nodes(nodes: &mut [NodeProcess]) {
     }
 }
 
-fn wait_until_healthy(cluster: &mut Cluster) {
+pub(crate) fn wait_until_healthy(cluster: &mut Cluster) {
     cluster.wait_until_formed();
     cluster.nodes.iter().for_each(wait_until_status_is_ok);
 }
@@ -87,7 +87,7 @@ fn wait_for_http_status(node: &NodeProcess, path: &str, status: u16) {
 }
 
 /// Runs a command on the first node. If it creates a keyspace, waits until all nodes serve that.
-fn apply(cluster: &Cluster, command: &str) {
+pub(crate) fn apply(cluster: &Cluster, command: &str) {
     run(&cluster.nodes[0], command);
     if let Some(arguments) = command.strip_prefix("keyspace create ") {
         let name = arguments.split(' ').next().expect("a name");
@@ -97,7 +97,7 @@ fn apply(cluster: &Cluster, command: &str) {
 
 /// Runs the fixtures' script with three replicas. The clocks are real, so the TTLs that the script
 /// expects to end are shortened.
-fn write_round(cluster: &Cluster, round: &str) {
+pub(crate) fn write_round(cluster: &Cluster, round: &str) {
     for line in RC1.script("write.txt", round) {
         let line =
             if line.contains("expired") { line.replace("--ttl 1h", "--ttl 1s") } else { line };

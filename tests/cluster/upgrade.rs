@@ -31,7 +31,7 @@ fn next_binary() -> Option<PathBuf> {
 }
 
 /// Clients that use both kinds of keyspace. None of their requests may fail.
-struct Load {
+pub(crate) struct Load {
     writers: Vec<JoinHandle<()>>,
     progress: Arc<Progress>,
     runtime: Runtime,
@@ -44,7 +44,7 @@ struct Progress {
 }
 
 impl Load {
-    fn start(cluster: &Cluster) -> Load {
+    pub(crate) fn start(cluster: &Cluster) -> Load {
         let runtime = Runtime::new().expect("a runtime");
         let progress = Arc::new(Progress::default());
         let nodes = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
@@ -56,7 +56,7 @@ impl Load {
         Load { writers, progress, runtime }
     }
 
-    fn wait_for_progress(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let target = self.progress.rounds.load(SeqCst) + 100;
         wait_until("the clients make progress", WAIT_TIMEOUT, || {
             assert!(!self.writers.iter().any(JoinHandle::is_finished), "a request has failed");
@@ -65,7 +65,7 @@ impl Load {
         });
     }
 
-    fn stop_and_verify(self) {
+    pub(crate) fn stop_and_verify(self) {
         self.progress.is_stopped.store(true, SeqCst);
         for writer in self.writers {
             self.runtime.block_on(writer).expect("no request fails, and no write is lost");
@@ -96,7 +96,7 @@ async fn write_and_verify(client: Client, writer: i64, progress: Arc<Progress>) 
 }
 
 /// Waits until the upgrade line in a node's status contains `expected`.
-fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
+pub(crate) fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
     wait_until(&format!("the upgrade status contains {expected:?}"), WAIT_TIMEOUT, || {
         let (_, stdout, stderr) = run_coterie_cli(&cluster.nodes[node], &["status", "--verbose"]);
         let found = stdout.lines().any(|line| line.contains("upgrade") && line.contains(expected));
