@@ -9,14 +9,7 @@ if grep -rnoE --include '*.html' '(^|[ (>])(–|—)[a-z][a-z-]+' "$dir/book"; t
     echo "these flags have a dash instead of two hyphens; see smart-punctuation in docs/book.toml" >&2
     exit 1
 fi
-if find "$dir/book" -type f -path '*/decisions/*' | grep .; then
-    echo "list decision records in docs/decisions/index.md, not in docs/SUMMARY.md" >&2
-    exit 1
-fi
 
 # The 404 page uses absolute links, which only resolve on a web server.
 rm "$dir/book/404.html"
 lychee --offline --include-fragments --no-progress "$dir/book/**/*.html" ./*.md
-# Links to and from the decision records exist only in the sources.
-mapfile -t citing_pages < <(grep -rl --include '*.md' 'decisions/' docs)
-lychee --offline --include-fragments --no-progress docs/decisions/*.md "${citing_pages[@]}"

@@ -42,7 +42,7 @@ fi
 # Work in a copy, which has neither the data nor the saved logins of a developer.
 mkdir -p "$dir/target/debug"
 cp "$coterie" "$dir/target/debug/"
-git ls-files -z clients/python examples/chat examples/dynamodb proto LICENSE | xargs -0 cp --parents -t "$dir"
+git ls-files -z clients/python examples/dynamodb proto LICENSE | xargs -0 cp --parents -t "$dir"
 cd "$dir"
 export root XDG_CONFIG_HOME="$dir/config"
 export -f cargo prints eventually

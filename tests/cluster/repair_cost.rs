@@ -6,7 +6,7 @@
 //! a run. `COTERIE_TEST_KEYS` sets the number of keys in the larger cluster.
 //!
 //! `COTERIE_GOLDEN=update cargo xtask extended --only repair-cost --seed 1` also writes the counts of
-//! the default engine to the README.
+//! the default engine to `docs/performance.md`.
 
 use std::fs;
 use std::thread;
@@ -47,10 +47,10 @@ const MAX_KEYS_WITHOUT_TRIMMING: usize = 100_000;
 /// The journal keeps every row for 30 seconds, and is trimmed every three seconds.
 const TRIM_DELAY_MS: u64 = 33_000;
 
-const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
-const README_START: &str =
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/performance.md");
+const SECTION_START: &str =
     "<!-- Start of the output of `tests/cluster/repair_cost.rs`. Do not edit. -->";
-const README_END: &str = "<!-- End of the output of `tests/cluster/repair_cost.rs`. -->";
+const SECTION_END: &str = "<!-- End of the output of `tests/cluster/repair_cost.rs`. -->";
 
 /// Hints are disabled, rows soon reach the engine, and the floors rise about twice per second.
 const ARGUMENTS: [&str; 7] = [
@@ -104,15 +104,15 @@ fn check_costs(engine: &str) {
         "the check does not detect a job that reads all rows\n{table}"
     );
     if engine == "sled" {
-        let readme = render_readme(&small, &large);
+        let page = render_page(&small, &large);
         if std::env::var("COTERIE_GOLDEN").is_ok_and(|value| value == "update") {
-            fs::write(README, readme).expect("the README is writable");
+            fs::write(PAGE, page).expect("the page is writable");
         }
     }
 }
 
-/// Returns the README with these costs in its generated section.
-fn render_readme(small: &Costs, large: &Costs) -> String {
+/// Returns the page with these costs in its generated section.
+fn render_page(small: &Costs, large: &Costs) -> String {
     let [small_mb, large_mb] = [small, large].map(|it| it.keys * VALUE_BYTES / 1_000_000);
     let mut table = format!(
         "| MB read / sent by the busiest node | {small_mb} MB stored | {large_mb} MB stored |\n\
@@ -129,10 +129,12 @@ fn render_readme(small: &Costs, large: &Costs) -> String {
 
     let (_, version, _) = run_to_completion(coterie_command().arg("--version"), b"");
     let version = version.trim().trim_start_matches("coterie ");
-    let readme = fs::read_to_string(README).expect("the README is readable");
-    let (before, _) = readme.split_once(README_START).expect("the start of the section");
-    let (_, after) = readme.split_once(README_END).expect("the end of the section");
-    format!("{before}{README_START}\n\n{table}\nCoterie {version} on sled.\n\n{README_END}{after}")
+    let page = fs::read_to_string(PAGE).expect("the page is readable");
+    let (before, _) = page.split_once(SECTION_START).expect("the start of the section");
+    let (_, after) = page.split_once(SECTION_END).expect("the end of the section");
+    format!(
+        "{before}{SECTION_START}\n\n{table}\nCoterie {version} on sled.\n\n{SECTION_END}{after}"
+    )
 }
 
 fn format_row(name: &str, small: &Cost, large: &Cost) -> String {
