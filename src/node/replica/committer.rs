@@ -66,7 +66,7 @@ pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
 use crate::replica::committer::queue::{
-    CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
+    CommitQueue, QueueEntry, QueuedRow, RowStatus, count_writes, reject_expired_rows, row_bytes,
 };
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
 use crate::replica::committer::recent_rows::{RecentRows, RowHash};
@@ -458,9 +458,9 @@ impl Committer {
                 self.wait_for_batch(&batching).await;
                 continue;
             }
-            batching.on_commit_started(batch.len(), self.env.now());
+            batching.on_commit_started(count_writes(&batch), self.env.now());
             self.track_commit(self.log_and_publish_previous(batch, &mut publisher)).await;
-            batching.on_commit_finished(self.queue.lock().ready_entries());
+            batching.on_commit_finished(self.queue.lock().ready_writes());
             // A durable batch never waits for the next one to fill.
             let is_ready = is_batch_ready(&self.queue.lock());
             if !is_ready && batching.next_commit_deadline(self.env.now()).is_some() {

@@ -4,6 +4,9 @@
 //! does not reveal that: a few clients can write quickly, yet they send nothing while they wait for
 //! their acknowledgments. A commit therefore waits only if a full batch of writes was pending at
 //! the end of the previous commit, either in that commit or queued behind it.
+//!
+//! A write of many rows counts once, because it has one writer. That writer's next request, such as
+//! the next wave of a Redis pipeline, would otherwise wait for writers that do not exist.
 
 use std::time::Duration;
 

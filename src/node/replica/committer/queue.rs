@@ -347,9 +347,9 @@ impl CommitQueue {
         self.records + self.merged.len()
     }
 
-    /// Returns the number of entries that wait for a commit.
-    pub(super) fn ready_entries(&self) -> usize {
-        self.waiting.len() + self.merged.len()
+    /// Returns the number of [writes](count_writes) that wait for a commit.
+    pub(super) fn ready_writes(&self) -> usize {
+        count_writes(&self.waiting) + count_writes(&self.merged)
     }
 
     pub(super) fn unmerged_rows(&self) -> usize {
@@ -362,7 +362,10 @@ impl CommitQueue {
 
     /// Returns whether no entry is queued or being merged.
     pub(super) fn is_idle(&self) -> bool {
-        self.ready_entries() == 0 && self.unmerged.is_empty() && self.busy.is_empty()
+        self.waiting.is_empty()
+            && self.merged.is_empty()
+            && self.unmerged.is_empty()
+            && self.busy.is_empty()
     }
 
     /// Takes the rows that can be merged now in the selected partitions, which become busy. All of
@@ -407,6 +410,11 @@ impl CommitQueue {
     }
 }
 
+/// Returns the number of writes among `entries`. The rows of an atomic batch or a chunk are one write.
+pub(super) fn count_writes(entries: &[QueueEntry]) -> usize {
+    entries.iter().filter(|entry| !entry.has_next_row()).count()
+}
+
 /// Returns the total size of the rows among `entries`.
 pub(super) fn row_bytes(entries: &[QueueEntry]) -> usize {
     entries.iter().filter_map(QueueEntry::as_row).map(QueuedRow::cost_bytes).sum()
@@ -428,4 +436,42 @@ pub(crate) struct CommittedWrite {
     pub(crate) stored: WriteAck,
     /// The results of a client's CRDT updates.
     pub(crate) updated: Vec<UpdatedRow>,
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{Key, KeyspaceId, RowData};
+
+    use super::*;
+    use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
+
+    /// Queues `writes` writes, each of which has `rows` rows.
+    fn queue_with(writes: usize, rows: usize) -> CommitQueue {
+        let mut queue = CommitQueue::default();
+        for number in 1..=writes * rows {
+            let record = RowData::new(Version::NONE, None);
+            let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from("k"), record };
+            let mut queued = QueuedRow::for_test(PartitionId(0), row, None);
+            if !number.is_multiple_of(rows) {
+                queued.reply_to = ReplyTo::NextRow;
+            }
+            queue.push(QueueEntry::Row(queued));
+        }
+        queue
+    }
+
+    #[test]
+    fn only_many_writers_make_the_next_commit_wait_however_many_rows_they_write() {
+        for (writes, rows, waits) in [(1, 100, false), (TARGET_BATCH_WRITES, 1, true)] {
+            let mut queue = queue_with(writes, rows);
+            assert_eq!(queue.ready_writes(), writes);
+            let now = Moment(1_000);
+            let mut batch = Vec::new();
+            queue.start_commit(&mut batch, now);
+            let mut pacer = GroupCommitPacer::default();
+            pacer.on_commit_started(count_writes(&batch), now);
+            pacer.on_commit_finished(queue.ready_writes());
+            assert_eq!(pacer.next_commit_deadline(now).is_some(), waits, "{writes} writes");
+        }
+    }
 }
