@@ -14,7 +14,7 @@ use coterie_core::ring::partition_ids;
 use coterie_core::shard::range_delete::BatchSize;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
-use coterie_node::service::range_delete::{DeleteRangeRequest, ShardBatch};
+use coterie_node::service::range_delete::{BatchExtent, DeleteRangeRequest, ShardBatch};
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::options::check_flush_mode;
@@ -246,12 +246,16 @@ async fn delete_all_keys(
     let state = database.client.node.cluster.system_state();
     let has_large_batches = state.is_some_and(|state| state.version() >= BatchSize::LARGE_VERSION);
     let mut start = None;
-    if layout.shard_count() != 1 {
-        // Most databases are so small that this is faster than a command for each shard.
-        start = delete_batch(database, None, None, has_deleted).await?;
-        while layout.mode == Mode::Quorum && start.is_some() {
-            start = delete_batch(database, None, start, has_deleted).await?;
+    if layout.mode == Mode::Quorum {
+        loop {
+            start = delete_batch(database, BatchExtent::LargePage, start, has_deleted).await?;
+            if start.is_none() {
+                return Ok(());
+            }
         }
+    } else if layout.shard_count() != 1 {
+        // Most databases are so small that this is faster than a command for each shard.
+        start = delete_batch(database, BatchExtent::Ordinary, None, has_deleted).await?;
         if start.is_none() {
             return Ok(());
         }
@@ -265,7 +269,7 @@ async fn delete_all_keys(
         }
     }
     for shard in partition_ids(layout.shard_count()) {
-        let batch = |size| Some(ShardBatch { keyspace: layout.id, shard, size });
+        let batch = |size| BatchExtent::Shard(ShardBatch { keyspace: layout.id, shard, size });
         let first = batch(if has_large_batches { BatchSize::Large } else { BatchSize::Ordinary });
         let mut cursor = delete_batch(database, first, start.clone(), has_deleted).await?;
         while cursor.is_some() {
@@ -279,13 +283,13 @@ async fn delete_all_keys(
 /// Deletes the batch of keys at `cursor`, and returns the next cursor.
 async fn delete_batch(
     database: &Database<'_>,
-    shard: Option<ShardBatch>,
+    extent: BatchExtent,
     cursor: Option<String>,
     has_deleted: &mut bool,
 ) -> Result<Option<String>, RequestError> {
     let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
     let deletes = &database.client.node.range_deletes;
-    let delete = || deletes.delete_range_in(shard, request, database.options.clone());
+    let delete = || deletes.delete_range_in(extent, request, database.options.clone());
     let batch = database.client.unless_abandoned(delete).await?;
     *has_deleted |= batch.deleted > 0;
     Ok(batch.cursor)

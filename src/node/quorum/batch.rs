@@ -9,13 +9,11 @@
 //! this must be one of the future owners. A departing one could transfer a part of the batch,
 //! and then drop the rest.
 
-use std::time::Duration;
-
 use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{BatchWrite, Operation, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{Key, KeyspaceId, Row, RowData, Timestamp, Version, WriteRows};
+use coterie_core::types::{Row, RowData, Timestamp, Version, WriteRows};
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::quorum::Coordinator;
@@ -43,31 +41,6 @@ impl Coordinator {
             };
             Ok(Reply { receipt, ..Reply::default() })
         })
-    }
-
-    /// Deletes keys of a last-write-wins keyspace with one write. The keys must be sorted and in
-    /// one partition. Each is paired with the version that a listing has just returned for it.
-    ///
-    /// # Errors
-    /// Returns a [`RequestError`], whose outcome reports whether keys may have been deleted.
-    pub(crate) async fn delete_listed_keys(
-        &self,
-        keyspace: KeyspaceId,
-        listed: Vec<(Key, Version)>,
-        options: &RequestOptions,
-        timeout: Duration,
-    ) -> Result<(), RequestError> {
-        let newest = listed.iter().map(|(_, version)| version.timestamp).max();
-        let tombstone = RowData::new(self.new_version_after(newest), None);
-        let mut rows = to_write_rows(listed.into_iter().map(|(key, _)| Row {
-            keyspace,
-            key,
-            record: tombstone.clone(),
-        }))?;
-        let options = RequestOptions { causal_token: None, ..options.clone() };
-        let key = rows.first.key.clone();
-        let key_request = self.new_key_request(keyspace, &key, &options, timeout);
-        self.replicate(&key_request, &mut rows, WriteOrigin::RangeDelete).await.map(drop)
     }
 
     async fn write_crdt_batch(

@@ -5,6 +5,7 @@ mod chunks;
 mod fan_out;
 mod fill;
 mod full_rows;
+mod range_deletes;
 mod stamps;
 
 use std::collections::BTreeSet;

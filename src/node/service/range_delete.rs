@@ -9,18 +9,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coterie_core::cluster::system::keyspace::Keyspace;
-use coterie_core::kv::chunk::{CHUNK_VERSION, MAX_CHUNK_OPERATIONS};
+use coterie_core::kv::chunk::CHUNK_VERSION;
 use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::idempotency::IdempotencyKey;
-use coterie_core::kv::{
-    BatchWrite, CausalToken, Operation, Outcome, Reply, Request, RequestError, RequestOptions,
-};
+use coterie_core::kv::{Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
-use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
+use coterie_core::listing::{
+    Direction, KeyRange, ListRange, MAX_KEY_PAGE_ROWS, MAX_LIST_PAGE_BYTES, Page,
+};
 use coterie_core::shard::range_delete::{BatchSize, MAX_BATCH_BYTES, MAX_BATCH_KEYS};
 use coterie_core::types::{Key, KeyspaceId, PartitionId, Version};
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
@@ -32,6 +31,9 @@ use crate::telemetry::OperationKind;
 
 /// The maximum number of writes that one request has in flight.
 const MAX_CONCURRENT_DELETES: usize = 64;
+
+/// The maximum number of keys that one request deletes at a time, however large its page is.
+const MAX_ROUND_KEYS: usize = MAX_BATCH_KEYS;
 
 /// A range delete also needs permission to read, because its count and its cursor reveal keys.
 const ACCESS: DataAccess = DataAccess { reads: true, writes: true };
@@ -58,6 +60,34 @@ pub struct DeletedBatch {
     pub deleted: u64,
     /// The cursor for the next request, or `None` if the whole range has been deleted.
     pub cursor: Option<String>,
+}
+
+/// How much of its range a request deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchExtent {
+    /// Up to [`MAX_BATCH_KEYS`] keys.
+    Ordinary,
+    /// Up to [`MAX_KEY_PAGE_ROWS`] keys of a quorum keyspace. A page seeks in every partition, so a
+    /// larger one costs less for each key. It is deleted in rounds of an ordinary batch each.
+    ///
+    /// The page has the ordinary size if each key needs its own write, because the request could
+    /// then run out of time and drop most of it. It also does under write pacing or a rate limit,
+    /// which a large page would overdraw.
+    LargePage,
+    /// A batch of one shard.
+    Shard(ShardBatch),
+}
+
+impl BatchExtent {
+    fn max_listed_keys(self, admitted: &Admitted<'_>) -> u32 {
+        let state = &admitted.attached.topology.load().state;
+        let is_large = self == BatchExtent::LargePage
+            && keyspace_with_shared_writes(admitted)
+                .and_then(|id| state.keyspace(id))
+                .is_some_and(|keyspace| !keyspace.limits.has_rate_limit())
+            && !admitted.attached.write_pacer.is_active();
+        if is_large { MAX_KEY_PAGE_ROWS } else { MAX_BATCH_KEYS as u32 }
+    }
 }
 
 /// Restricts a request to one shard, whose keys then need not be listed first.
@@ -92,9 +122,9 @@ impl DeleteProgress {
         self.resume_at = self.resume_at.take().into_iter().chain(other.resume_at).min();
     }
 
-    /// Records that the keys of `write` have not been deleted.
-    fn skip(&mut self, write: &DeleteWrite) {
-        self.merge(DeleteProgress { deleted: 0, resume_at: Some(write.first_key().clone()) });
+    /// Records that `key` has not been deleted.
+    fn skip(&mut self, key: &Key) {
+        self.merge(DeleteProgress { deleted: 0, resume_at: Some(key.clone()) });
     }
 }
 
@@ -118,16 +148,16 @@ impl RangeDeleteService {
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
-        self.delete_range_in(None, request, options).await
+        self.delete_range_in(BatchExtent::Ordinary, request, options).await
     }
 
-    /// Like [`Self::delete_range`], but only in `shard` if that is given.
+    /// Like [`Self::delete_range`], with a batch of the given `extent`.
     ///
     /// # Errors
-    /// Also [`RequestError::KeyspaceRestoring`] if another keyspace has replaced that of `shard`.
+    /// Also [`RequestError::KeyspaceRestoring`] if another keyspace has replaced that of a shard.
     pub async fn delete_range_in(
         &self,
-        shard: Option<ShardBatch>,
+        extent: BatchExtent,
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
@@ -138,7 +168,7 @@ impl RangeDeleteService {
         };
         let scope = Scope::Range { bounds: &request.bounds, access };
         let described = DataRequest { operation, options: &options, scope };
-        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request, shard));
+        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request, extent));
         let result = self.requests.serve(&described, delete).await;
         let may_have_deleted = match &result {
             Ok(batch) => batch.deleted > 0,
@@ -162,7 +192,7 @@ impl RangeDeleteService {
         &self,
         admitted: Admitted<'_>,
         request: &DeleteRangeRequest,
-        shard: Option<ShardBatch>,
+        extent: BatchExtent,
     ) -> Result<DeletedBatch, RequestError> {
         let mut context = RangeContext::new(admitted, &request.bounds)?;
         let KeyBounds { prefix, start, end } = &request.bounds;
@@ -172,14 +202,15 @@ impl RangeDeleteService {
             return Err(RequestError::invalid_field("all", problem));
         }
         let keyspace = context.admitted.keyspace.keyspace_id();
-        if let Some(batch) = shard {
+        let mut size = BatchSize::Ordinary;
+        if let BatchExtent::Shard(batch) = extent {
             if batch.keyspace != keyspace {
                 let name = context.admitted.options().keyspace_name().to_owned();
                 return Err(RequestError::KeyspaceRestoring { name });
             }
             context.partitions = vec![batch.shard];
+            size = batch.size;
         }
-        let size = shard.map_or(BatchSize::Ordinary, |batch| batch.size);
         let keys = request.bounds.to_range();
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
@@ -197,7 +228,7 @@ impl RangeDeleteService {
         let DeleteProgress { deleted, resume_at } =
             match (idempotency_key, &context.admitted.keyspace) {
                 _ if request.dry_run => {
-                    let page = self.list_batch(&context, &remaining).await?;
+                    let page = self.list_batch(&context, &remaining, extent).await?;
                     DeleteProgress::through(page.reached.as_ref(), page.rows.len() as u64)
                 }
                 (Some(key), _) => delete_once(&context, remaining, request.atomic, key).await?,
@@ -205,7 +236,7 @@ impl RangeDeleteService {
                     self.delete_in_one_shard(&context, strong, remaining, request.atomic, size)
                         .await?
                 }
-                (None, _) => self.delete_listed_keys(&context, remaining).await?,
+                (None, _) => self.delete_listed_keys(&context, remaining, extent).await?,
             };
         if request.atomic && !request.dry_run && resume_at.is_some() {
             let problem = format!(
@@ -234,7 +265,8 @@ impl RangeDeleteService {
     ) -> Result<DeleteProgress, RequestError> {
         #[cfg(any(test, feature = "testing"))]
         coterie_core::plant!(RangeDeleteEndsAtListedKey, let keys =
-            planted::end_at_listed_key(&keys, &self.list_batch(context, &keys).await?));
+            planted::end_at_listed_key(
+                &keys, &self.list_batch(context, &keys, BatchExtent::Ordinary).await?));
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
@@ -246,11 +278,12 @@ impl RangeDeleteService {
         &self,
         context: &RangeContext<'_>,
         keys: &KeyRange,
+        extent: BatchExtent,
     ) -> Result<Page<ListedRow>, RequestError> {
         let range = ListRange {
             keys: keys.clone(),
             direction: Direction::Forward,
-            max_rows: MAX_BATCH_KEYS as u32,
+            max_rows: extent.max_listed_keys(&context.admitted),
             max_bytes: MAX_LIST_PAGE_BYTES,
             keys_only: true,
         };
@@ -258,46 +291,72 @@ impl RangeDeleteService {
         page.map_err(RequestError::marked_as_having_no_effect)
     }
 
-    /// Lists the first page of `keys` and deletes it.
+    /// Lists the first page of `keys`, and deletes it in rounds of up to [`MAX_ROUND_KEYS`] keys.
     ///
-    /// Stops early at the soft deadline, or if a delete fails. The error is returned unless that
-    /// would falsely report that the request had no effect.
+    /// Stops early at the soft deadline, once writes are paced, or if a delete fails. The error is
+    /// returned unless that would falsely report that the request had no effect.
     async fn delete_listed_keys(
         &self,
         context: &RangeContext<'_>,
         keys: KeyRange,
+        extent: BatchExtent,
     ) -> Result<DeleteProgress, RequestError> {
-        let Page { mut rows, reached } = self.list_batch(context, &keys).await?;
+        let Page { rows, reached } = self.list_batch(context, &keys, extent).await?;
         let listed = match &reached {
             Some(reached) => keys.through(reached, Direction::Forward),
             None => keys,
         };
-        let deleted = delete_in_chunks(context, &mut rows).await?;
-        let mut progress = DeleteProgress::through(reached.as_ref(), deleted);
+        let mut progress = DeleteProgress::through(reached.as_ref(), 0);
         let mut failure = None;
-        let writes = group_into_writes(&context.admitted, rows);
-        for (index, chunk) in writes.chunks(MAX_CONCURRENT_DELETES).enumerate() {
-            if failure.is_some() || (index > 0 && context.is_late()) {
-                progress.skip(&chunk[0]);
+        let pacer = &context.admitted.attached.write_pacer;
+        for (index, round) in rows.chunks(MAX_ROUND_KEYS).enumerate() {
+            if failure.is_some() || (index > 0 && (context.is_late() || pacer.is_active())) {
+                progress.skip(&round[0].0);
                 break;
             }
-            let deletes = chunk.iter().map(|write| write.execute(&context.admitted, &listed));
-            for (write, result) in chunk.iter().zip(join_all(deletes).await) {
-                match result {
-                    Ok(done) => progress.merge(done),
-                    Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
-                    Err(error) => {
-                        progress.skip(write);
-                        failure = Some(error);
-                    }
-                }
-            }
+            failure = delete_round(context, round, &listed, &mut progress).await?;
         }
         match failure {
             Some(error) if progress.deleted == 0 => Err(error),
             _ => Ok(progress),
         }
     }
+}
+
+/// Deletes some `rows` of a page that covers the range `listed`, and adds them to `progress`.
+/// Returns the error of a write that had no effect, if any.
+///
+/// # Errors
+/// Fails only if the outcome of a delete is unknown.
+async fn delete_round(
+    context: &RangeContext<'_>,
+    rows: &[(Key, ListedRow)],
+    listed: &KeyRange,
+    progress: &mut DeleteProgress,
+) -> Result<Option<RequestError>, RequestError> {
+    let keys = Vec::from_iter(rows.iter().map(|(key, row)| (key.clone(), row.version)));
+    let remaining = delete_in_chunks(context, keys).await?;
+    progress.deleted += (rows.len() - remaining.len()) as u64;
+    let mut failure = None;
+    let writes = group_into_writes(&context.admitted, remaining);
+    for (index, chunk) in writes.chunks(MAX_CONCURRENT_DELETES).enumerate() {
+        if failure.is_some() || (index > 0 && context.is_late()) {
+            progress.skip(chunk[0].first_key());
+            break;
+        }
+        let deletes = chunk.iter().map(|write| write.execute(&context.admitted, listed));
+        for (write, result) in chunk.iter().zip(join_all(deletes).await) {
+            match result {
+                Ok(done) => progress.merge(done),
+                Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
+                Err(error) => {
+                    progress.skip(write.first_key());
+                    failure = Some(error);
+                }
+            }
+        }
+    }
+    Ok(failure)
 }
 
 /// Returns the keyspace if it is last-write-wins, and its replicas accept any keys in one write.
@@ -308,56 +367,43 @@ fn keyspace_with_shared_writes(admitted: &Admitted<'_>) -> Option<KeyspaceId> {
     is_shared.then_some(keyspace)
 }
 
-/// Deletes the keys that [chunks](coterie_core::kv::chunk) can serve, removes them from `rows`, and
-/// returns their number. A page has only a few keys of each partition, but many with equal owners.
+/// Deletes the keys that have the same owners with one write, where that is possible, and returns
+/// the other keys in ascending order. A page has only a few keys of each partition, but many with
+/// equal owners.
 ///
 /// # Errors
 /// Fails only if the outcome of a delete is unknown.
 async fn delete_in_chunks(
     context: &RangeContext<'_>,
-    rows: &mut Vec<(Key, ListedRow)>,
-) -> Result<u64, RequestError> {
+    keys: Vec<(Key, Version)>,
+) -> Result<Vec<(Key, Version)>, RequestError> {
     let admitted = &context.admitted;
     let keyspace = keyspace_with_shared_writes(admitted).filter(|_| context.partitions.len() > 1);
-    let Some(keyspace) = keyspace else { return Ok(0) };
-    let mut by_owners: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-    if let Some(placement) = admitted.attached.topology.load().placement(keyspace) {
-        for (position, (key, _)) in rows.iter().enumerate() {
-            if let Some(owners) = placement.settled_owners(key) {
-                by_owners.entry(owners).or_default().push(position);
-            }
+    let Some(keyspace) = keyspace else { return Ok(keys) };
+    let topology = admitted.attached.topology.load();
+    let Some(placement) = topology.placement(keyspace) else { return Ok(keys) };
+    let mut remaining = Vec::new();
+    let mut by_owners: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (key, version) in keys {
+        match placement.settled_owners(&key) {
+            Some(owners) => by_owners.entry(owners).or_default().push((key, version)),
+            None => remaining.push((key, version)),
         }
     }
-    let timeout = Some(admitted.deadline.since(admitted.now()));
-    let options = RequestOptions { timeout, causal_token: None, ..admitted.options().clone() };
-    let results = Mutex::new(vec![None; rows.len()]);
+    let coordinator = &admitted.attached.quorum.coordinator;
+    let timeout = admitted.deadline.since(admitted.now());
     let mut deletes = Vec::new();
-    for positions in by_owners.values().flat_map(|all| all.chunks(MAX_CHUNK_OPERATIONS)) {
-        let writes = Vec::from_iter(positions.iter().map(|position| BatchWrite {
-            key: rows[*position].0.clone(),
-            operation: Operation::Delete,
-            causal_token: Some(CausalToken::Version(rows[*position].1.version)),
-        }));
-        let options = &options;
-        let results = &results;
-        deletes.push(async move {
-            let deliver = |index: usize, result: Result<Reply, RequestError>| {
-                results.lock()[positions[index]] = Some(result.map(drop));
-            };
-            let coordinator = &admitted.attached.quorum.coordinator;
-            coordinator.write_chunk(keyspace, &writes, options, &deliver).await
-        });
+    for chunk in by_owners.values() {
+        deletes.push(coordinator.delete_listed_chunk(keyspace, chunk, admitted.options(), timeout));
     }
-    let outcomes = join_all(deletes).await;
-    let results = results.into_inner();
-    let mut errors =
-        outcomes.iter().chain(results.iter().flatten()).flat_map(|it| it.as_ref().err());
-    if let Some(error) = errors.find(|error| error.outcome() == Outcome::Unknown) {
-        return Err(error.clone());
+    let results = join_all(deletes).await;
+    for (chunk, is_deleted) in by_owners.into_values().zip(results) {
+        if !is_deleted? {
+            remaining.extend(chunk);
+        }
     }
-    let mut served = results.iter();
-    rows.retain(|_| !matches!(served.next(), Some(Some(Ok(())))));
-    Ok((results.len() - rows.len()) as u64)
+    remaining.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(remaining)
 }
 
 /// Listed keys that one write deletes.
@@ -368,23 +414,23 @@ struct DeleteWrite {
     keys: Vec<(Key, Version)>,
 }
 
-/// Divides a page into writes, in the order of their first keys. A write covers a partition or
+/// Divides sorted keys into writes, in the order of their first keys. A write covers a partition or
 /// shard. It has a single key in a CRDT keyspace, where it must read what it deletes, and while
 /// replicas may not accept several.
-fn group_into_writes(admitted: &Admitted<'_>, rows: Vec<(Key, ListedRow)>) -> Vec<DeleteWrite> {
+fn group_into_writes(admitted: &Admitted<'_>, keys: Vec<(Key, Version)>) -> Vec<DeleteWrite> {
     let is_single = matches!(admitted.keyspace, ResolvedKeyspace::Quorum(_))
         && keyspace_with_shared_writes(admitted).is_none();
     let partitioning = admitted.keyspace.partitioning(admitted.attached);
     let mut writes = Vec::new();
     let mut positions = BTreeMap::new();
-    for (key, row) in rows {
+    for (key, version) in keys {
         let partition = partitioning.partition_for_key(&key);
         let next = writes.len();
         let position = if is_single { next } else { *positions.entry(partition).or_insert(next) };
         if position == next {
             writes.push(DeleteWrite { partition, keys: Vec::new() });
         }
-        writes[position].keys.push((key, row.version));
+        writes[position].keys.push((key, version));
     }
     writes
 }
@@ -426,8 +472,9 @@ impl DeleteWrite {
             let request = Request { key, operation: Operation::Delete, options };
             coordinator.serve_request(keyspace, &request, timeout).await?;
         } else {
-            let keys = self.keys.clone();
-            coordinator.delete_listed_keys(keyspace, keys, admitted.options(), timeout).await?;
+            coordinator
+                .delete_listed_keys(keyspace, &self.keys, admitted.options(), timeout)
+                .await?;
         }
         Ok(DeleteProgress { deleted: self.keys.len() as u64, resume_at: None })
     }

@@ -9,15 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::kv::chunk::MAX_CHUNK_BYTES;
 use coterie_core::kv::{Operation, Reply, Request, SetUpdate};
-use coterie_core::message::{Forward, GroupRequest, Message};
+use coterie_core::message::{Forward, GroupRequest, Message, ReplicaRejection};
 use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::Action;
+use coterie_core::shard::range_delete::MAX_BATCH_KEYS;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_node::frontend::batch::call_many;
 use coterie_node::service::Node;
-use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
+use coterie_node::service::range_delete::{BatchExtent, DeleteRangeRequest, DeletedBatch};
 use coterie_test_support::linearizability::history::{self, Call, Verdict};
 use coterie_test_support::linearizability::search::check_history;
 use coterie_test_support::parallel::map_in_parallel;
@@ -30,6 +31,7 @@ use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::faults::{FAULT_KINDS_WITH_RAFT, inject_faults, plan_faults};
 use crate::keyspaces::create_keyspace_with_merge_strategy;
+use crate::network::CapturedMessage;
 use crate::number_from_env_var;
 use crate::requests::{NodeClient, Outcome, RequestError, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
@@ -144,7 +146,7 @@ fn hundreds_of_keys_share_a_few_messages() {
 }
 
 #[test]
-fn range_delete_of_hundreds_of_keys_takes_a_few_writes() {
+fn range_delete_of_hundreds_of_keys_takes_one_write() {
     run_in_virtual_time(async {
         let cluster = start_cluster(3, &SimRng::new(1)).await;
         let node = node_on(&cluster, 0);
@@ -157,8 +159,70 @@ fn range_delete_of_hundreds_of_keys_takes_a_few_writes() {
         let captured = cluster.network.finish_capture();
         assert_eq!(batch, Ok(DeletedBatch { deleted: 200, cursor: None }));
         let writes = captured.iter().filter(|sent| matches!(sent.message, Message::Write(_)));
-        assert_eq!(writes.count(), 4, "two chunks, for two other replicas");
+        assert_eq!(writes.count(), 2, "one chunk, for two other replicas");
         assert_eq!(read_values(&node, QUORUM, &keys).await, vec![None; keys.len()]);
+        cluster.shut_down();
+    });
+}
+
+/// Writes `count` keys through machine 0, so slowly that the small memtables keep up.
+async fn load_keys(cluster: &SimCluster, count: usize) {
+    for keys in numbered_keys(count).chunks(100) {
+        send_to_all(&node_on(cluster, 0), QUORUM, keys, put("v")).await;
+        cluster.scheduler.sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Deletes the first keys through machine 0. Also returns the messages of all nodes.
+async fn delete_batch(
+    cluster: &SimCluster,
+    extent: BatchExtent,
+) -> (DeletedBatch, Vec<CapturedMessage>) {
+    let request = DeleteRangeRequest { all: true, ..DeleteRangeRequest::default() };
+    let options = RequestOptions { timeout: Some(Duration::from_secs(30)), ..options(QUORUM) };
+    let node = node_on(cluster, 0);
+    cluster.network.start_capture();
+    let batch = node.range_deletes.delete_range_in(extent, request, options.into()).await;
+    (batch.expect("all nodes are up"), cluster.network.finish_capture())
+}
+
+#[test]
+fn large_page_is_deleted_with_one_ordinary_batch_in_flight() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(3, &SimRng::new(1)).await;
+        load_keys(cluster, 3200).await;
+        assert_eq!(delete_batch(cluster, BatchExtent::Ordinary).await.0.deleted, 1000);
+        let (batch, captured) = delete_batch(cluster, BatchExtent::LargePage).await;
+        assert_eq!(batch, DeletedBatch { deleted: 2200, cursor: None });
+        let mut rows_since_reply = 0;
+        for sent in &captured {
+            match &sent.message {
+                Message::Write(write) if sent.from == 0 && sent.to == 1 => {
+                    rows_since_reply += write.rows.iter().count();
+                }
+                Message::WriteReply(_) if sent.to == 0 => rows_since_reply = 0,
+                _ => {}
+            }
+            assert!(rows_since_reply <= MAX_BATCH_KEYS, "{rows_since_reply} rows are in flight");
+        }
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn range_delete_waits_for_replicas_whose_memtables_it_has_filled() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(3, &SimRng::new(1)).await;
+        load_keys(cluster, 2200).await;
+        (0..3).for_each(|machine| cluster.set_engine_speed(machine, 200 << 10));
+        let (batch, captured) = delete_batch(cluster, BatchExtent::LargePage).await;
+        assert_eq!(batch, DeletedBatch { deleted: 2200, cursor: None });
+        let is_overloaded = |sent: &CapturedMessage| {
+            matches!(&sent.message, Message::WriteReply(reply)
+                if reply.outcome == Err(ReplicaRejection::Overloaded))
+        };
+        assert!(captured.iter().any(is_overloaded), "the replicas have kept up");
+        assert_eq!(delete_batch(cluster, BatchExtent::LargePage).await.0.deleted, 0);
         cluster.shut_down();
     });
 }

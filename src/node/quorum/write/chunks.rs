@@ -9,12 +9,12 @@
 
 use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{
-    BatchWrite, CausalToken, Operation, Outcome, Receipt, Reply, RequestError, RequestOptions,
+    BatchWrite, Operation, Outcome, Receipt, Reply, RequestError, RequestOptions,
 };
 use coterie_core::plant;
 use coterie_core::quorum::owners::ReplicaSet;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{KeyspaceId, Row, RowData, WriteRows};
+use coterie_core::types::{Key, KeyspaceId, Row, RowData, WriteRows};
 use futures_util::future::join_all;
 
 use super::{WriteOrigin, WritePlan};
@@ -38,7 +38,11 @@ impl Coordinator {
         let first_key = first_key.expect("invariant: a chunk is not empty");
         let key_request = self.new_key_request(keyspace, first_key, options, timeout);
         let topology = self.ownership.topology.load();
-        let Some(plan) = self.plan_chunk(&topology, &key_request, writes)? else { return Ok(()) };
+        let keys = writes.iter().map(|write| &write.key);
+        let plan = self.plan_chunk(&topology, &key_request, keys)?;
+        // Each key would need its own fetch.
+        let plan = plan.filter(|plan| !self.needs_version_fetch(&topology, &plan.setup));
+        let Some(plan) = plan else { return Ok(()) };
         let WritePlan { summary, epoch, .. } = plan;
         let rows = self.build_chunk_rows(keyspace, writes)?;
         let all = WriteRows::from_rows(rows.iter().map(|(_, row)| row.clone()));
@@ -79,26 +83,24 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the plan of one write that serves all of `writes`, or `None` if a key could need
-    /// something else: other owners, a fallback node, or a fetch of its version.
+    /// Returns the plan of one write that serves all `keys`, or `None` if a key could need other
+    /// owners or a fallback node.
     ///
     /// Nor may the write have asynchronous replicas, which must not receive a version that can still
     /// be replaced.
-    fn plan_chunk(
+    pub(super) fn plan_chunk<'k>(
         &self,
         topology: &Topology,
         key_request: &KeyRequest<'_>,
-        writes: &[BatchWrite],
+        keys: impl Iterator<Item = &'k Key>,
     ) -> Result<Option<WritePlan>, RequestError> {
         let mut plan = self.plan_write(topology, key_request)?;
         plan.setup.fallbacks.clear();
         let setup = &plan.setup;
-        let keys = writes.iter().map(|write| &write.key);
         let is_shared = !key_request.keyspace.merge_strategy().is_crdt()
             && topology.placement(key_request.keyspace).is_some_and(|it| it.share_owners(keys))
             && setup.primaries.iter().all(|primary| primary.reachable)
-            && ReplicaSet::members_of(&setup.quorums).len() as usize == setup.primaries.len()
-            && !self.needs_version_fetch(topology, setup);
+            && ReplicaSet::members_of(&setup.quorums).len() as usize == setup.primaries.len();
         Ok(is_shared.then_some(plan))
     }
 
@@ -110,12 +112,7 @@ impl Coordinator {
     ) -> Result<Vec<(usize, Row)>, RequestError> {
         let default_ttl = self.default_ttl(keyspace);
         let ttl_start_ms = self.ownership.replica.clock.ttl_start_ms();
-        // A range delete passes the versions that it has listed.
-        let seen = writes.iter().filter_map(|write| match write.causal_token {
-            Some(CausalToken::Version(version)) => Some(version.timestamp),
-            _ => None,
-        });
-        let version = self.new_version_after(seen.max());
+        let version = self.new_version_after(None);
         let mut rows = Vec::with_capacity(writes.len());
         for (index, BatchWrite { key, operation, .. }) in writes.iter().enumerate() {
             let record = match operation {
