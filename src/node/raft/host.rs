@@ -202,7 +202,7 @@ impl GroupHost {
             group.raft.enable_archive();
         }
         if self.uses_extensions {
-            group.raft.enable_lease_announcements();
+            enable_extensions_of(&mut group);
         }
         self.witnesses.set(id, None);
         self.groups.insert(id, group);
@@ -212,7 +212,7 @@ impl GroupHost {
     /// Lets all present and future groups use the [extensions](GroupMessage::EXTENSIONS_VERSION).
     pub(crate) fn enable_extensions(&mut self) {
         if !std::mem::replace(&mut self.uses_extensions, true) {
-            self.groups.values_mut().for_each(|group| group.raft.enable_lease_announcements());
+            self.groups.values_mut().for_each(enable_extensions_of);
         }
     }
 
@@ -707,6 +707,15 @@ impl GroupHost {
         !self.dirty.is_empty()
             || !self.newly_stopped.is_empty()
             || self.can_resume_throttled_groups()
+    }
+}
+
+/// Lets one group use the [extensions](GroupMessage::EXTENSIONS_VERSION).
+fn enable_extensions_of(group: &mut GroupReplica) {
+    group.raft.enable_lease_announcements();
+    // Every node acts on the system state, and a command that changes it waits for all of them.
+    if group.id == GroupId::SYSTEM {
+        group.raft.request_commit_notices(u64::MAX);
     }
 }
 

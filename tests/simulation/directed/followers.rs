@@ -1,7 +1,9 @@
-//! The Raft messages that reads and watches through a follower cause.
+//! The Raft messages that reads, watches and metadata changes cause for a follower.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::message::{GroupMessage, Message};
 use coterie_core::raft::message::Body;
 use coterie_core::shard::watch::KeySelection;
@@ -16,7 +18,7 @@ use crate::strong::keyspaces::group_of;
 
 async fn find_follower(cluster: &SimCluster, group: GroupId) -> usize {
     let leader = find_leader(cluster, group, &cluster.running_machines()).await;
-    (leader.expect("the shard has a leader") + 1) % cluster.spec.machines
+    (leader.expect("the group has a leader") + 1) % cluster.spec.machines
 }
 
 /// Ends the capture, and returns the recipient and the body of each Raft message of `group`.
@@ -73,6 +75,30 @@ fn only_a_watched_follower_gets_commit_notices() {
         assert!(notices.iter().all(|(to, _)| *to == follower), "{notices:?}");
         // A periodic heartbeat can take the place of a notice.
         assert!((WRITES - 2..=WRITES + 2).contains(&notices.len()), "{notices:?}");
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn every_follower_of_the_system_group_gets_commit_notices() {
+    const CHANGES: usize = 10;
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let follower = find_follower(cluster, GroupId::SYSTEM).await;
+        let node = cluster.session(follower).expect("node is running").node;
+        cluster.network.start_capture();
+        for _ in 0..CHANGES {
+            let no_op = SystemCommand::ReportConverged { groups: BTreeMap::new() };
+            node.cluster.propose(no_op).await.expect("there are no faults");
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
+        }
+        let mut notices = captured_messages(cluster, GroupId::SYSTEM);
+        notices.retain(|(_, body)| matches!(body, Body::Append(it) if it.entries.is_empty()));
+        for machine in [follower, (follower + 1) % cluster.spec.machines] {
+            let received = notices.iter().filter(|(to, _)| *to == machine).count();
+            // A periodic heartbeat can take the place of a notice.
+            assert!(received >= CHANGES / 2, "{notices:?}");
+        }
         cluster.shut_down();
     });
 }

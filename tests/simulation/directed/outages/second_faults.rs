@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::planted::PlantedBug;
-use coterie_core::types::Key;
 use coterie_core::types::level::Level;
+use coterie_core::types::{Key, KeyspaceId};
 use coterie_proto::v1::{Replacement, RingChange};
 
 use super::{
@@ -14,7 +14,6 @@ use super::{
     wait_for_transfers, write_keys,
 };
 use crate::cluster::{ClusterSpec, DiskImage, REAP_AFTER, RepairMode, SimCluster};
-use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::regions::{EU, TIMEOUT, read, start_cluster, write};
 use crate::disk::UnsyncedDataSurvival;
@@ -83,13 +82,26 @@ async fn run_rolled_back_former_owners_scenario(is_declared_at_first: bool) -> b
     let cluster = &start(REAPING, "eu=3,us=3").await;
     let images = take_images_of_us(cluster);
     write(cluster, EU, DELETED, None, Level::All).await;
-    let is_reaped = || {
-        let mut nodes = cluster.running_nodes().into_iter();
-        nodes.all(|node| read_local_record(&node, None, &Key::from(DELETED)) == Ok(None))
+    let key = Key::from(DELETED);
+    let partition = node(cluster, EU).inspection.owners(&key).partition;
+    // A tombstone that the floor only hides would still supersede the old row. It is reclaimed once
+    // the floor has passed its bucket of the due index, and no floor rises during the outage.
+    let is_reclaimed = || {
+        cluster.running_nodes().iter().all(|node| {
+            let store = node.store().expect("the node has joined");
+            let row = store.read_including_reaped((KeyspaceId::DEFAULT, partition), &key);
+            row.expect("the disk has no faults").is_none()
+        })
     };
-    assert!(wait_until(cluster, TIMEOUT, is_reaped).await);
+    assert!(wait_until(cluster, TIMEOUT, is_reclaimed).await);
     cut_off_us(cluster).await;
     take_us_out_with_force(cluster, "eu=3").await;
+    let state = node(cluster, EU).cluster.system_state().expect("the node has joined");
+    let outages = state.partition_map().outages();
+    for machine in cluster.machines_in("us") {
+        let id = cluster.node_ids()[&machine];
+        assert!(outages.is_former_owner(id, KeyspaceId::DEFAULT, partition), "n{machine}");
+    }
     roll_back_us(cluster, &images);
     if !is_declared_at_first {
         // Restart the other nodes, so that only the reap floors reveal the rollback.
