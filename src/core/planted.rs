@@ -57,6 +57,8 @@ pub enum PlantedBug {
     BarrierOvertakesMerges,
     /// Bug: a record is merged while the previous merge of its partition is not visible yet.
     MergeIgnoresPendingRows,
+    /// Bug: the WAL logs a patch of a row that is in an earlier segment.
+    PatchOutlastsBase,
     /// Bug: a node that receives a partition counts a source replica with corrupt rows as if it
     /// were healthy.
     CorruptSourceCounted,

@@ -4,7 +4,7 @@
 //! overwrites before they reach the engine. Values are copied, because a slice of a network frame
 //! or WAL segment would keep the whole buffer alive, and that memory would not count toward the
 //! memtable's size. That copy is the only allocation for a row with a short key, apart from its
-//! share of a B-tree node.
+//! share of a B-tree node. Only [large records](keeps_buffer_of) are not copied.
 //!
 //! Invariant: a memtable's `floor` field is an upper bound on the timestamps in all older memtables
 //! and in the engine. A row with a higher timestamp is therefore known to supersede any record
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, RowData, Timestamp, Version,
-    cost_bytes,
+    Key, KeyspaceId, KeyspacePartition, Lsn, MergeStrategy, Moment, PartitionId, Row, RowData,
+    Timestamp, Version, cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -252,14 +252,14 @@ impl Memtable {
         let mut stripe = self.lock_stripe_for(partition).write();
         match stripe.entry((row.keyspace, partition)).or_default().entry(row.key.clone()) {
             Entry::Vacant(vacant) => {
-                vacant.insert(copy_record(&row.record, None));
+                vacant.insert(copy_record(row, None));
                 totals.rows += 1;
                 totals.bytes += row.cost_bytes();
             }
             Entry::Occupied(mut existing) if supersedes(&row.record, existing.get()) => {
                 let existing = existing.get_mut();
                 totals.bytes = totals.bytes + row.record.value_len() - existing.value_len();
-                *existing = copy_record(&row.record, existing.value.take());
+                *existing = copy_record(row, existing.value.take());
             }
             Entry::Occupied(existing) => {
                 return Some(existing.get().version)
@@ -292,11 +292,28 @@ impl MemtableTotals {
     }
 }
 
+/// The size up to which the row of a record is copied like any other.
+const MAX_COPIED_RECORD_BYTES: usize = 4 << 10;
+
+/// Returns whether a memtable shares the value of `row` instead of copying it. Such a value must not
+/// be a slice of a larger buffer.
+///
+/// Every update of a record encodes its row into a new buffer, so a copy would only add a cost that
+/// grows with the other fields.
+pub fn keeps_buffer_of(row: &Row) -> bool {
+    row.record.value_len() > MAX_COPIED_RECORD_BYTES
+        && row.keyspace.merge_strategy() == MergeStrategy::Record
+}
+
 /// Copies a record and its value, so that the copy does not keep a larger shared buffer alive.
 ///
 /// `replaced` is the value that the copy replaces. Its buffer is reused if no reader still holds it
 /// and it has exactly the required size, so that no memory goes unaccounted.
-fn copy_record(record: &RowData, replaced: Option<Bytes>) -> RowData {
+fn copy_record(row: &Row, replaced: Option<Bytes>) -> RowData {
+    let record = &row.record;
+    if keeps_buffer_of(row) {
+        return record.clone();
+    }
     let value = record.value.as_deref().map(|value| {
         match replaced.filter(|old| old.len() == value.len()).map(Bytes::try_into_mut) {
             Some(Ok(mut buffer)) => {

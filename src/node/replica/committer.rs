@@ -24,6 +24,7 @@ mod conflict_detection;
 mod crdt_merge;
 mod held;
 mod hot_rows;
+mod patches;
 mod queue;
 mod ranking;
 mod reaped;
@@ -420,6 +421,9 @@ impl Committer {
             merge_batch(&self.store, &self.dot_generator, &self.hot_rows, batch, prefetched);
         if let Some(error) = failure {
             self.health.mark_failed(format!("the storage engine failed: {error}"));
+        }
+        if self.journal.protocol_version() >= patches::PATCH_VERSION {
+            patches::add_patches(&self.store, batch);
         }
     }
 

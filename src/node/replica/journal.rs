@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::plant;
@@ -134,6 +135,12 @@ impl Journal {
     pub(crate) fn is_up_to_date_with(&self, topology: &Topology) -> bool {
         let committed = self.committed.lock();
         committed.as_ref().is_some_and(|set| Arc::ptr_eq(&set.topology.state, &topology.state))
+    }
+
+    /// Returns the active protocol version, or the oldest one if the node is not attached yet.
+    pub(super) fn protocol_version(&self) -> ProtocolVersion {
+        let active = self.writer.get().map(|writer| writer.topology.load().state.version());
+        active.unwrap_or(ProtocolVersion::OLDEST)
     }
 
     /// Returns the current topology if the next commit must apply it to the logs.

@@ -12,7 +12,7 @@ use coterie_storage::engine::Engine;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::store::{Store, StoreError};
-use coterie_storage::wal::WalRecord;
+use coterie_storage::wal::{RowPatch, WalRecord};
 
 use crate::context::env::Env;
 use crate::context::start_error::StartError;
@@ -74,6 +74,7 @@ impl RowReplay {
             WalRecord::Row(row) => {
                 rows.extend(self.ring.as_ref().map(|ring| (ring.partition_of(&row.key), row)));
             }
+            WalRecord::Patch(patch) => rows.extend(self.apply_to_stored_row(&patch)),
             WalRecord::Rows(all) => rows = all,
             WalRecord::DropKeyspace(keyspace) => self.store.drop_keyspace(keyspace, self.now),
             WalRecord::DropPartition(keyspace, partition) if is_wanted((keyspace, partition)) => {
@@ -98,6 +99,14 @@ impl RowReplay {
         self.publish(lsn, &rows);
     }
 
+    /// Returns the row of a patch whose base a corrupt WAL has lost, if the store has that base.
+    /// Otherwise the row is lost too, and is repaired like those in the corrupt frames.
+    fn apply_to_stored_row(&self, patch: &RowPatch) -> Option<(PartitionId, Row)> {
+        let partition = self.ring.as_ref()?.partition_of(patch.key());
+        let stored = self.store.read_including_reaped((patch.keyspace(), partition), patch.key());
+        Some((partition, patch.apply_to(&stored.ok()??)?))
+    }
+
     /// Adds `rows`, and records that the store has everything in the WAL up to `lsn`.
     pub(super) fn publish(&mut self, lsn: Lsn, rows: &[(PartitionId, Row)]) {
         let timestamps = rows.iter().map(|(_, row)| row.record.latest_timestamp());
@@ -117,4 +126,46 @@ fn open_store(options: &StorageOptions, resources: &NodeResources) -> Result<Sto
         store.create_keyspace(keyspace)?;
     }
     Ok(store)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{Incarnation, Key, MergeStrategy, RowData, Version};
+    use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+
+    use super::*;
+
+    fn numbered_row(number: u8) -> Row {
+        let version = Version { timestamp: Timestamp(number.into()), incarnation: Incarnation(1) };
+        let mut value = vec![0_u8; 2_000];
+        value[usize::from(number)] = number;
+        let record = RowData::new(version, Some(value.into()));
+        let keyspace = KeyspaceId::from_parts(1, MergeStrategy::Record);
+        Row { keyspace, key: Key::from("k"), record }
+    }
+
+    #[test]
+    fn salvaged_patch_applies_only_to_its_base_in_the_engine() {
+        let row = numbered_row(3);
+        let patch = Box::new(RowPatch::between(&numbered_row(2).record, &row).unwrap());
+        let cases = [(None, None), (Some(1), Some(1)), (Some(2), Some(3)), (Some(4), Some(4))];
+        for (kept, expected) in cases {
+            let ring = Ring::new(4, 1_u32, &[]).unwrap();
+            let location = (row.keyspace, ring.partition_of(&row.key));
+            let mut replay = RowReplay {
+                store: Store::new(Arc::new(MemoryEngine::open(MemoryDisk::new()))).unwrap(),
+                max_timestamp: Timestamp(0),
+                changed_rows: ChangedRows::default(),
+                ring: Some(ring),
+                now: Moment(0),
+            };
+            if let Some(number) = kept {
+                replay.apply(Lsn(1), WalRecord::Row(numbered_row(number)), &|_| true);
+                replay.store.flush_and_checkpoint().unwrap();
+            }
+            replay.apply(Lsn(2), WalRecord::Patch(patch.clone()), &|_| true);
+            let stored = replay.store.read(location, &row.key).unwrap();
+            assert_eq!(stored, expected.map(|number| numbered_row(number).record), "{kept:?}");
+        }
+    }
 }

@@ -13,6 +13,7 @@
 //!
 //! * A record is durable when `commit` returns.
 //! * Records are written to a segment only after all earlier segments are sealed.
+//! * A [patch](RowPatch) is in the same segment as the row that it changes.
 //! * A failed write or sync poisons the WAL, which then rejects all writes until the node restarts,
 //!   because the state on disk is unknown (see PostgreSQL's "fsyncgate", 2018).
 //!
@@ -39,6 +40,7 @@ mod frame;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod group_record;
+mod patch;
 mod preparer;
 pub(crate) mod record;
 mod recovery;
@@ -51,6 +53,8 @@ use encoding::SEGMENT_HEADER_BYTES;
 pub use error::{ReplayError, WalError};
 use frame::{FRAME_HEADER_BYTES, FrameKind};
 pub use group_record::{GroupChange, GroupRecord};
+use patch::LoggedVersions;
+pub use patch::RowPatch;
 pub use preparer::SegmentPreparer;
 pub use record::{WalRecord, WalRecordRef};
 use recovery::RecoveryScan;
@@ -96,6 +100,8 @@ pub struct Wal {
     is_spare_lost: bool,
     /// The segment and offset of the last frame that [`Wal::find_overwritten_segment`] has found.
     checked_frame: (u64, u64),
+    /// The rows in the active segment that patches may refer to.
+    patch_bases: LoggedVersions,
     buffer: Vec<u8>,
     commits: u64,
     syncs: u64,
@@ -177,6 +183,7 @@ impl Wal {
             closed: false,
             poison: None,
             is_spare_lost: false,
+            patch_bases: LoggedVersions::default(),
             buffer: Vec::new(),
             commits: 0,
             syncs: 0,
@@ -196,7 +203,32 @@ impl Wal {
         records: impl IntoIterator<Item: Into<WalRecordRef<'a>>, IntoIter: Clone>,
     ) -> Result<Lsn, WalError> {
         self.check_not_poisoned()?;
-        let mut records = records.into_iter().map(Into::<WalRecordRef<'a>>::into);
+        let records = records.into_iter().map(Into::<WalRecordRef<'a>>::into);
+        if records.clone().any(|record| record.large_row().is_some()) {
+            return self.append_with_patches(&Vec::from_iter(records));
+        }
+        self.append_records(records)
+    }
+
+    /// Like [`Wal::append_records`], but replaces rows with their patches where that is safe.
+    fn append_with_patches(&mut self, records: &[WalRecordRef<'_>]) -> Result<Lsn, WalError> {
+        // The bases are put back only once all of the rows are durable in the active segment.
+        let mut bases = std::mem::take(&mut self.patch_bases);
+        let patched = Vec::from_iter(records.iter().map(|record| bases.add(*record)));
+        let frames = self.plan_frames(patched.iter().copied().map(WalRecordRef::encoded_len));
+        if frames.iter().any(|frame| frame.segment_bytes.is_some()) {
+            return self.append_records(records.iter().copied());
+        }
+        let last = self.append_records(patched.iter().copied())?;
+        self.patch_bases = bases;
+        Ok(last)
+    }
+
+    /// Writes and syncs `records` as they are, and returns the LSN of the last one.
+    fn append_records<'a>(
+        &mut self,
+        mut records: impl Iterator<Item = WalRecordRef<'a>> + Clone,
+    ) -> Result<Lsn, WalError> {
         let frames = self.plan_frames(records.clone().map(WalRecordRef::encoded_len));
         // Allocate all needed segments before the first write, so that a full disk rejects the
         // whole batch instead of leaving part of it in the WAL.
@@ -458,6 +490,8 @@ impl Wal {
         self.append_frame(FrameKind::Sealed, std::iter::empty())?;
         let old = std::mem::replace(&mut self.active, next);
         self.sealed.push_back(old.to_sealed_segment(self.last_lsn()));
+        plant!(PatchOutlastsBase, return Ok(()));
+        self.patch_bases = LoggedVersions::default();
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use coterie_core::codec::{Codec, DecodeError, Reader, Writer, codec_enum, encode
 use coterie_core::types::{Key, KeyspaceId, Lsn, PartitionId, Row, Timestamp};
 
 use crate::wal::group_record::GroupRecord;
+use crate::wal::patch::RowPatch;
 
 /// A record in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,9 @@ pub enum WalRecord {
         /// The reap floor. Any row above it was written after this record.
         floor: Timestamp,
     },
+    /// A [`WalRecord::Row`] in a shorter form, which only the WAL may choose. Readers get the row
+    /// instead, unless they salvage a segment that has lost the patch's base.
+    Patch(Box<RowPatch>),
 }
 
 codec_enum! { WalRecord {
@@ -44,10 +48,14 @@ codec_enum! { WalRecord {
     4 => (WalRecord::DropPartition(keyspace, partition)) keyspace, partition;
     5 => (WalRecord::Group(record)) record;
     6 => (WalRecord::DropKey { keyspace, partition, key, floor }) keyspace, partition, key, floor;
+    7 => (WalRecord::Patch(patch)) patch;
 } }
 
 /// The tag of [`WalRecord::Row`].
 const KIND_ROW: u8 = 1;
+
+/// The tag of [`WalRecord::Patch`].
+const KIND_PATCH: u8 = 7;
 
 /// A borrowed [`WalRecord`]. It lets a commit encode records from wherever their owners keep them,
 /// without first moving or cloning them into one list.
@@ -55,6 +63,10 @@ const KIND_ROW: u8 = 1;
 pub enum WalRecordRef<'a> {
     /// A row that is written as [`WalRecord::Row`].
     Row(&'a Row),
+    /// A row and its patch, which a commit writes instead if the active segment has its base.
+    ChangedRow(&'a Row, &'a RowPatch),
+    /// A patch that a commit has chosen, and that is written as [`WalRecord::Patch`].
+    Patch(&'a RowPatch),
     /// A record of any kind.
     Record(&'a WalRecord),
 }
@@ -65,7 +77,19 @@ impl<'a> From<&'a WalRecord> for WalRecordRef<'a> {
     }
 }
 
-impl WalRecordRef<'_> {
+impl<'a> WalRecordRef<'a> {
+    /// Returns the record's row if that can be the base of a patch.
+    pub(super) fn large_row(self) -> Option<&'a Row> {
+        match self {
+            WalRecordRef::Row(row)
+            | WalRecordRef::ChangedRow(row, _)
+            | WalRecordRef::Record(WalRecord::Row(row)) => {
+                RowPatch::is_possible_for(row).then_some(row)
+            }
+            WalRecordRef::Patch(_) | WalRecordRef::Record(_) => None,
+        }
+    }
+
     /// Returns the size of the encoded record in bytes.
     pub(super) fn encoded_len(self) -> usize {
         encoded_len(&|writer| self.write(writer))
@@ -73,9 +97,13 @@ impl WalRecordRef<'_> {
 
     pub(super) fn write(self, writer: &mut Writer<'_>) {
         match self {
-            WalRecordRef::Row(row) => {
+            WalRecordRef::Row(row) | WalRecordRef::ChangedRow(row, _) => {
                 writer.write_byte(KIND_ROW);
                 row.write(writer);
+            }
+            WalRecordRef::Patch(patch) => {
+                writer.write_byte(KIND_PATCH);
+                patch.write(writer);
             }
             WalRecordRef::Record(record) => record.write(writer),
         }

@@ -8,6 +8,7 @@
 //!
 //! * an invalid frame followed by a valid frame, or by more bytes than its header allows;
 //! * a gap in segment numbers or LSNs;
+//! * a patch whose base is not in its segment;
 //! * an unsealed segment whose successor is in use, or a sealed segment without a successor;
 //! * an invalid segment header or file length;
 //! * a WAL that ends before the engine's applied LSN, or starts too late to continue from that LSN.
@@ -31,6 +32,7 @@ use crate::files::{FileHandle, Files, is_bad_block};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::wal::error::{ReplayError, WalError};
 use crate::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
+use crate::wal::patch::LoggedRows;
 use crate::wal::record::WalRecord;
 use crate::wal::segment::{
     ActiveSegment, PREPARED_SUFFIX, STARTED_SUFFIX, SealedSegment, SegmentHeader, WAL_DIR,
@@ -224,6 +226,7 @@ impl RecoveryScan<'_> {
         let segment = loaded.header.segment;
         let mut position = SEGMENT_HEADER_BYTES;
         let mut last_frame = position..position;
+        let mut rows = LoggedRows::default();
         while let Some(frame) = Frame::parse(&loaded.bytes[position..], segment) {
             // A frame with a valid checksum but the wrong LSN was misplaced or duplicated.
             if frame.first_lsn != self.next_lsn {
@@ -237,7 +240,9 @@ impl RecoveryScan<'_> {
             }
             last_frame = position..position + frame.encoded_len();
             match frame.kind {
-                FrameKind::Data => self.replay_records(&loaded.header, position, &frame)?,
+                FrameKind::Data => {
+                    self.replay_records(&loaded.header, position, &frame, &mut rows)?
+                }
                 FrameKind::Closed => self.closed = true,
                 FrameKind::Sealed => return Ok((last_frame, None)),
             }
@@ -254,6 +259,7 @@ impl RecoveryScan<'_> {
         header: &SegmentHeader,
         position: usize,
         frame: &Frame<'_>,
+        rows: &mut LoggedRows,
     ) -> Result<(), WalError> {
         let segment = header.segment;
         let decrypted = self.decrypt_payload(header, position, frame)?;
@@ -273,6 +279,11 @@ impl RecoveryScan<'_> {
                         ),
                     },
                 )?;
+            let record = rows.add(record);
+            if matches!(record, WalRecord::Patch(_)) {
+                let reason = "the segment lacks the row that a patch changes";
+                return Err(corruption_error(segment, position, reason));
+            }
             self.replay_record(record)?;
         }
         if payload.finish().is_err() {

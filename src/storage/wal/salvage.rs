@@ -10,6 +10,7 @@ use crate::quarantine::{MARKER_FILE, QUARANTINE_DIR};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::wal::error::WalError;
 use crate::wal::frame::{self, Frame};
+use crate::wal::patch::LoggedRows;
 use crate::wal::record::WalRecord;
 use crate::wal::recovery::len_without_trailing_zeros;
 use crate::wal::segment::{
@@ -26,7 +27,7 @@ pub fn list_segments(files: &dyn Files) -> Result<Vec<u64>, WalError> {
 }
 
 /// Passes every record in an intact frame to `visit`, in order, and changes nothing. Lost records
-/// leave gaps in the LSNs.
+/// leave gaps in the LSNs. A patch is passed as its row, unless its base is lost.
 ///
 /// # Errors
 /// Returns [`WalError::Io`] if a segment cannot be opened.
@@ -43,6 +44,7 @@ pub fn read_intact_records(
         let cipher = files.cipher().filter(|_| !is_plaintext);
         let end = len_without_trailing_zeros(&bytes);
         let mut position = SEGMENT_HEADER_BYTES;
+        let mut rows = LoggedRows::default();
         while position < end {
             let frame = Frame::parse(&bytes[position..], segment);
             position += frame.map_or(1, |frame| frame.encoded_len());
@@ -55,7 +57,7 @@ pub fn read_intact_records(
             let mut reader = Reader::new(&payload);
             next_lsn = frame.first_lsn;
             while let Ok(record) = WalRecord::read_next(&mut reader) {
-                visit(next_lsn, record);
+                visit(next_lsn, rows.add(record));
                 next_lsn.0 += 1;
             }
         }

@@ -1,10 +1,11 @@
-//! Large records, which are replicated as deltas and read as excerpts.
+//! Large records, which are replicated as deltas, logged as patches and read as excerpts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::codec::{Codec, encoded_len};
 use coterie_core::kv::{Operation, RequestError};
@@ -22,6 +23,8 @@ use futures_util::future::join_all;
 use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::write_pacing::metric;
+use crate::disk::UnsyncedDataSurvival;
 use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::network::{CapturedMessage, NetworkConditions};
 use crate::planted::InfrastructureBug;
@@ -83,7 +86,12 @@ struct Fixture {
 impl Fixture {
     /// Starts a cluster in which all owners have a record with `elements` elements.
     async fn start(spec: ClusterSpec, elements: usize) -> Fixture {
+        Fixture::start_at_version(spec, elements, ProtocolVersion::NEWEST).await
+    }
+
+    async fn start_at_version(spec: ClusterSpec, elements: usize, max: ProtocolVersion) -> Fixture {
         let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        (0..spec.machines).for_each(|machine| cluster.set_max_protocol_version(machine, max));
         // Nodes reject writes while a row that is much larger than a memtable is being flushed.
         *cluster.max_memtable_bytes.lock() = 8 << 20;
         start_initial_nodes(&cluster).await;
@@ -188,6 +196,39 @@ fn traffic_of_an_update_does_not_grow_with_the_record() {
     let large = run_in_virtual_time(traffic_of_updates(9_000));
     let is_bounded = small.iter().zip(large).all(|(small, large)| large <= 2 * small);
     assert!(is_bounded, "{large:?} bytes for a large record, {small:?} for a small one");
+}
+
+/// Updates a record of over 50 kB ten times, and cuts the power of all its owners. Checks that no
+/// update is lost, and returns by how many bytes each owner's WAL has grown.
+async fn wal_growth_of_updates(version: ProtocolVersion) -> Vec<f64> {
+    let spec = ClusterSpec { wal_segment_bytes: 2 << 20, ..SPEC };
+    let fixture = Fixture::start_at_version(spec, 2_000, version).await;
+    let cluster = &fixture.cluster;
+    // The engine gets the row, so the replay starts in the middle of the segment.
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    fixture.update(fixture.owners[0], Level::All, increment(1)).await;
+    let wal_bytes = |owner: &usize| metric(cluster, *owner, "coterie_wal_bytes ");
+    let before = Vec::from_iter(fixture.owners.iter().map(wal_bytes));
+    for owner in fixture.owners.iter().cycle().take(10) {
+        fixture.update(*owner, Level::All, increment(1)).await;
+    }
+    let growth = fixture.owners.iter().zip(before).map(|(owner, before)| wal_bytes(owner) - before);
+    let growth = Vec::from_iter(growth);
+    fixture.owners.iter().for_each(|owner| cluster.crash(*owner, UnsyncedDataSurvival::Pages(0)));
+    fixture.owners.iter().for_each(|owner| cluster.start_node(*owner));
+    assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
+    assert!(fixture.have_owners_converged());
+    assert_eq!(fixture.finish("count").await, Some(FieldValue::Counter(11)));
+    growth
+}
+
+#[test]
+fn updates_are_logged_as_patches_once_the_upgrade_is_finalized() {
+    // The first update by each owner adds a writer, which can change the encoding of every entry.
+    let growth = run_in_virtual_time(wal_growth_of_updates(ProtocolVersion::NEWEST));
+    assert!(growth.iter().all(|bytes| *bytes < 200_000.0), "{growth:?}");
+    let growth = run_in_virtual_time(wal_growth_of_updates(ProtocolVersion(1)));
+    assert!(growth.iter().all(|bytes| *bytes > 500_000.0), "{growth:?}");
 }
 
 /// Returns the traffic of one read of a small field through each node.

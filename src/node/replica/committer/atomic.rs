@@ -73,7 +73,7 @@ mod tests {
             WalRecordRef::Record(WalRecord::Rows(rows)) => {
                 rows.iter().map(|(_, row)| row.key.to_string()).collect()
             }
-            WalRecordRef::Record(other) => panic!("{other:?}"),
+            other => panic!("{other:?}"),
         });
         assert_eq!(keys.collect::<Vec<_>>(), ["a", "bc", "e"]);
     }

@@ -32,13 +32,14 @@ use coterie_core::version::delta::replication::{
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::merging::{MergedRow, lacks_updates_of, merge_incoming};
 use coterie_core::version::update::{CrdtChange, OwnerState, RowUpdate, UpdateError};
+use coterie_storage::memtable::keeps_buffer_of;
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
 use crate::context::clock::Clock;
 use crate::context::env::Env;
 use crate::replica::committer::atomic::split_into_writes;
-use crate::replica::committer::hot_rows::{HotRows, MAX_SMALL_ROW_BYTES};
+use crate::replica::committer::hot_rows::{HotRows, MAX_SMALL_ROW_BYTES, shares_value};
 use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowStatus, row_bytes,
 };
@@ -46,7 +47,7 @@ use crate::replica::committer::queue::{
 /// The limit on the total size of the large rows that updates and deltas rewrite in one merge.
 ///
 /// The commit queue counts only the size of an update or a delta, but each copies its whole row,
-/// and all other writes wait for the WAL to store it.
+/// and all other writes may have to wait for the WAL to store it.
 pub(super) const MAX_REWRITTEN_BYTES: usize = 16 << 20;
 
 /// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
@@ -258,7 +259,13 @@ impl<'s> BatchMerger<'s> {
         for ((queued, stored), record) in rows.iter_mut().zip(stored_records).zip(records) {
             let is_unchanged = stored.as_ref() == Some(&record);
             queued.status = if is_unchanged { RowStatus::Skipped } else { RowStatus::Accepted };
+            let is_incoming = shares_value(&record, &queued.row.record);
             queued.row.record = record;
+            // The memtable must not keep the peer's frame alive.
+            if is_incoming && !is_unchanged && keeps_buffer_of(&queued.row) {
+                let value = &mut queued.row.record.value;
+                *value = value.as_deref().map(Bytes::copy_from_slice);
+            }
         }
         Ok(())
     }

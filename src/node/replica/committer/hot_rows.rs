@@ -39,6 +39,12 @@ impl DecodedRow {
     }
 }
 
+/// Returns whether the values of two records are the same bytes in memory.
+pub(super) fn shares_value(left: &RowData, right: &RowData) -> bool {
+    let values = left.value.as_deref().zip(right.value.as_deref());
+    values.is_some_and(|(left, right)| std::ptr::eq(left, right))
+}
+
 /// The cache. It always has space for one row.
 pub(super) struct HotRows {
     max_bytes: usize,
@@ -69,7 +75,9 @@ impl HotRows {
                 .position(|hot| hot.location == location && hot.record.version == record.version);
             let found = index.and_then(|index| rows.remove(index));
             drop(rows);
-            if let Some(hot) = found.filter(|hot| hot.record == record) {
+            if let Some(hot) =
+                found.filter(|hot| shares_value(&hot.record, &record) || hot.record == record)
+            {
                 return Some(hot);
             }
             // The value may be a slice of a much larger buffer.

@@ -23,7 +23,7 @@ use coterie_core::types::{
     KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
 };
 use coterie_core::version::update::RowUpdate;
-use coterie_storage::wal::{WalRecord, WalRecordRef};
+use coterie_storage::wal::{RowPatch, WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
 use crate::replica::committer::reaped::ReapedRows;
@@ -113,6 +113,8 @@ pub(super) struct QueuedRow {
     pub(super) held_until: Option<Moment>,
     /// In the last row of an atomic batch, the WAL record that holds all of its accepted rows.
     pub(super) batch_record: Option<Box<WalRecord>>,
+    /// The difference between the merged row and the stored one, which the WAL may log instead.
+    pub(super) patch: Option<Box<RowPatch>>,
     pub(super) status: RowStatus,
     pub(super) ack: WriteAck,
     pub(super) reply_to: ReplyTo,
@@ -148,6 +150,7 @@ impl From<RowSubmission> for QueuedRow {
             may_add_values: permit.may_add_values(),
             held_until: None,
             batch_record: None,
+            patch: None,
             status,
             ack,
             reply_to,
@@ -182,6 +185,13 @@ impl QueuedRow {
 
     pub(super) fn is_accepted(&self) -> bool {
         self.status == RowStatus::Accepted
+    }
+
+    fn wal_record(&self) -> WalRecordRef<'_> {
+        match &self.patch {
+            Some(patch) => WalRecordRef::ChangedRow(&self.row, patch),
+            None => WalRecordRef::Row(&self.row),
+        }
     }
 
     /// Returns the version of the key that the client had read before this write, if it supplied
@@ -258,7 +268,7 @@ impl QueueEntry {
             self.as_row().filter(|it| it.is_logged && !self.has_next_row()).and_then(|queued| {
                 match &queued.batch_record {
                     Some(record) => Some(WalRecordRef::Record(record)),
-                    None => queued.is_accepted().then_some(WalRecordRef::Row(&queued.row)),
+                    None => queued.is_accepted().then(|| queued.wal_record()),
                 }
             });
         row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))

@@ -13,6 +13,7 @@ mod basic;
 mod corruption;
 mod crashes;
 mod faults;
+mod patches;
 
 /// The WAL segment size in these tests. It is small enough that a few records fill several
 /// segments.

@@ -16,6 +16,7 @@ use coterie_storage::wal::WalRecordRef;
 
 use super::*;
 use crate::context::env::SystemEnv;
+use crate::replica::committer::patches::add_patches;
 use crate::replica::committer::queue::ReplyTo;
 
 /// The key's value and version after a merge, or the reason that the write was rejected.
@@ -88,14 +89,14 @@ impl CrdtTestReplica {
         for record in batch.iter().flat_map(QueueEntry::wal_records) {
             written += 1;
             match record {
-                WalRecordRef::Row(row) => {
+                WalRecordRef::Row(row) | WalRecordRef::ChangedRow(row, _) => {
                     let rows = std::iter::once((PARTITION, row));
                     self.store.publish_rows(Lsn(self.commits), rows, Moment(0));
                 }
                 WalRecordRef::Record(WalRecord::DropPartition(keyspace, partition)) => {
                     self.store.drop_partition((*keyspace, *partition), Moment(0));
                 }
-                WalRecordRef::Record(_) => {}
+                WalRecordRef::Record(_) | WalRecordRef::Patch(_) => {}
             }
         }
         let outcomes =
@@ -437,6 +438,39 @@ fn large_row_stays_decoded_until_it_is_evicted() {
     let other = (replica.keyspace, PartitionId(0));
     hot_rows.put_back(hot_rows.take(other, &record));
     assert_eq!(hot_rows.locations(), [other]);
+}
+
+#[test]
+fn updates_of_one_commit_share_a_patch_of_the_stored_row() {
+    let mut replica = CrdtTestReplica::for_records();
+    let large = field_update(FieldAction::Set(Bytes::from(vec![b'x'; 8 << 10])));
+    let stored = replica.commit_one(update_input(large)).expect("taken");
+    let mut batch = ["a", "z"].map(|field| {
+        let operation = FieldOperation { field: field.into(), action: FieldAction::Increment(1) };
+        let update = RowUpdate::new(CrdtChange::Fields(vec![operation]));
+        let update = Some(Box::new(ClientCrdtUpdate::new(update, Timestamp(0), Timestamp(0))));
+        let record = RowData::new(Version::NONE, None);
+        let row = Row { keyspace: replica.keyspace, key: Key::from("k"), record };
+        QueueEntry::Row(QueuedRow { update, ..QueuedRow::for_test(PARTITION, row, None) })
+    });
+    assert!(replica.merge(&mut batch).is_none());
+    add_patches(&replica.store, &mut batch);
+    let records = Vec::from_iter(batch.iter().flat_map(QueueEntry::wal_records));
+    let [WalRecordRef::ChangedRow(row, patch)] = records[..] else { panic!("{records:?}") };
+    assert_eq!(patch.apply_to(&stored).as_ref(), Some(row));
+    assert_eq!(decode_record_fields(&row.record).len(), 3);
+}
+
+#[test]
+fn memtable_shares_a_merged_row_but_not_the_buffer_of_a_peer() {
+    let mut owner = CrdtTestReplica::for_records();
+    let large = field_update(FieldAction::Set(Bytes::from(vec![b'x'; 8 << 10])));
+    let sent = owner.commit_one(update_input(large)).expect("taken");
+    let mut replica = CrdtTestReplica::for_records();
+    let merged = replica.commit_one(CommitInput::Row(sent.clone())).expect("taken");
+    let stored = replica.store.read((replica.keyspace, PARTITION), &Key::from("k"));
+    let stored = stored.expect("readable").expect("stored");
+    assert!(shares_value(&stored, &merged) && !shares_value(&stored, &sent));
 }
 
 #[test]
