@@ -2,7 +2,7 @@
 //!
 //! Everything is counted from outside the nodes, so any version of the binary can be measured. A
 //! [`Tool`] that slows the nodes down would distort the other counters, so each tool gets its own
-//! cluster. See `docs/internals/counters.md`.
+//! cluster. See `docs/internals/testing.md`.
 
 mod load;
 pub(crate) mod nodes;

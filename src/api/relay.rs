@@ -4,7 +4,7 @@
 //! proxy cannot connect to that node, so it asks the node that it can reach to relay the
 //! connection. The relaying node only copies bytes and lends the caller none of its own authority:
 //! the member sees an ordinary client, and applies its own permission checks, deny list and audit
-//! log (decision 0022).
+//! log (see `docs/internals/security.md`).
 
 use std::io;
 use std::net::SocketAddr;

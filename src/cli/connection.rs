@@ -6,7 +6,7 @@
 //!
 //! Some commands must reach a particular member. If the first listed node is a member's advertised
 //! address, the CLI dials the other members directly. Otherwise it assumes that it is behind a
-//! proxy, and asks a listed node to relay the connection (decision 0022).
+//! proxy, and asks a listed node to relay the connection (see `docs/internals/security.md`).
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

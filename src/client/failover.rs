@@ -2,8 +2,8 @@
 //! replaced.
 //!
 //! Gossip needs seconds to declare a node down, so the client judges nodes by its own requests.
-//! These types do no I/O and read no clock. `docs/concepts/client-failover.md` describes the rules,
-//! which the Python client follows too.
+//! These types do no I/O and read no clock. `docs/concepts/retries.md` describes the rules, which
+//! the Python client follows too.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! The binary encoding of peer messages, Raft commands, WAL records, internal rows, procedure calls
-//! and cursors (decision 0105).
+//! and cursors.
+//!
+//! See `docs/internals/network.md`.
 //!
 //! A type implements [`Codec`], normally by listing its fields in [`codec_structs!`] or its
 //! variants in [`codec_enum!`]. That one list generates the encoder and the decoder, and the

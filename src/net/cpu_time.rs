@@ -1,4 +1,6 @@
-//! Reads the clocks that `std` lacks, and detects tasks that block an async worker (decision 0110).
+//! Reads the clocks that `std` lacks, and detects tasks that block an async worker.
+//!
+//! See `docs/internals/redis.md`.
 //!
 //! A node wraps its tasks in [`check_polls`], which is a no-op unless the `testing` feature is
 //! enabled. If the test harness sets `TEST_MAX_POLL_CPU_MS`, any poll that exceeds this CPU time is

@@ -378,7 +378,7 @@ impl Limits {
     /// is also the largest value that a read from a strong keyspace must expect.
     ///
     /// An operator who lowers `max_value_bytes` wants small values, so such a limit applies to
-    /// procedures too. See decision 0080.
+    /// procedures too. See `docs/internals/redis.md`.
     pub fn max_call_value_bytes(&self) -> usize {
         if self.max_value_bytes < Limits::DEFAULT_MAX_VALUE_BYTES {
             return self.max_value_bytes;

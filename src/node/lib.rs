@@ -23,7 +23,7 @@
 //!
 //! To follow a request, start at [`service::kv::KvService::call`]. It resolves the keyspace, checks
 //! permissions and limits, and passes the request to the quorum coordinator or to the Raft group of
-//! the key's partition.
+//! the key's shard.
 //!
 //! # Modules
 //!
@@ -52,7 +52,7 @@
 //! | [`frontend`] | Admission and batch execution, shared by the protocol servers |
 //! | [`launch`] | Startup |
 //!
-//! `docs/ARCHITECTURE.md` describes the request paths and the background work in detail.
+//! `docs/ARCHITECTURE.md` outlines the request paths.
 
 pub(crate) mod backup;
 pub mod broadcast;

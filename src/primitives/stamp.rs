@@ -1,9 +1,9 @@
 //! How a client chooses the version of a put or a delete in a last-write-wins keyspace.
 //!
-//! Every attempt of a write carries the same [`Stamp`], so a duplicate changes nothing. Nodes verify
-//! that a stamp is above the key's version, so a badly chosen one only costs round trips. The client
-//! alone must ensure that its next write to a key supersedes one that it has abandoned. Decision 0049
-//! has the argument.
+//! Every attempt of a write carries the same [`Stamp`], so a duplicate changes nothing. Nodes
+//! verify that a stamp is above the key's version, so a badly chosen one only costs round trips.
+//! The client alone must ensure that its next write to a key supersedes one that it has abandoned.
+//! `docs/internals/writes.md` has the argument.
 //!
 //! All times in this module are readings of a monotonic clock, counted from any fixed instant.
 

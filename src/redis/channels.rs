@@ -2,7 +2,8 @@
 //!
 //! Without authentication, all databases share one set of channels, as in Redis. With it, each
 //! database has its own, and a channel requires the same grant as the key of that name. The grant
-//! for one application's database then reveals nothing about another application (decision 0080).
+//! for one application's database then reveals nothing about another application (see
+//! `docs/internals/redis.md`).
 
 use std::sync::Arc;
 

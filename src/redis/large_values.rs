@@ -1,4 +1,6 @@
-//! Backpressure for commands with large values (decision 0080).
+//! Backpressure for commands with large values.
+//!
+//! See `docs/internals/redis.md`.
 //!
 //! A few such commands fill the memory budgets of a small node, so they would be rejected under an
 //! ordinary load. A job queue's worker does not retry the command that stores its copy of a popped

@@ -3,7 +3,7 @@
 //! The client port recognizes a Redis client by its first bytes and passes the connection to
 //! [`RedisServer::serve`]. This crate handles everything that belongs to a connection. The commands
 //! that access keys are implemented in `coterie-redis-engine`, and run at the leader of their
-//! shard. See decision 0080 in `docs/decisions`.
+//! shard. See `docs/internals/redis.md`.
 //!
 //! # Modules
 //!

@@ -6,7 +6,7 @@
 //! RESP does not mark the end of a pipeline, so this module infers it. A *burst* is a sequence of
 //! commands in which each command started to arrive before the reply to the previous one was sent.
 //! All commands of a burst belong to one pipeline. If a burst is large enough to have filled a TCP
-//! segment, its pipeline may continue in the next burst. See decision 0080 in `docs/decisions`.
+//! segment, its pipeline may continue in the next burst. See `docs/internals/redis.md`.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The discovery commands and events of Redis Sentinel, with which clients find a healthy node.
 //!
 //! Every node acts as both a Sentinel and a server. The "master" that it reports is only the node
-//! that [`Endpoints`] recommends: all nodes accept writes, so it is harmless if two of them disagree.
-//! See decision 0080 in `docs/decisions`.
+//! that [`Endpoints`] recommends: all nodes accept writes, so it is harmless if two of them
+//! disagree. See `docs/internals/redis.md`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@
 //! engine with the new one.
 //!
 //! A rewrite is optional work, so a failure before the commit point does not stop the node. See
-//! decision 0033 in `docs/decisions`.
+//! `docs/internals/storage.md`.
 //!
 //! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files. The
 //! LSM engine replaces only the directories of its corrupt trees, one at a time.

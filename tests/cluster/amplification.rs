@@ -1,4 +1,6 @@
-//! Tests that small requests cannot make a node allocate excessive memory (decision 0034).
+//! Tests that small requests cannot make a node allocate excessive memory.
+//!
+//! See `docs/internals/overload.md`.
 //!
 //! The node runs under a limit on its data segment, and its peak resident memory is checked too.
 

@@ -1,7 +1,7 @@
 //! Tests that a node stays below its `--memory` limit while it stores and serves more data than
 //! fits in that limit.
 //!
-//! Design decision 0034 lists the workloads under which a node can still exceed the limit.
+//! `docs/internals/overload.md` lists the workloads under which a node can still exceed the limit.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Checks the write rule of decision 0049 on every schedule of a small model.
+//! Checks the write rule of `docs/internals/writes.md` on every schedule of a small model.
 //!
 //! [`protocol`] models one key on three replicas, a few writes, and any number of consecutive reads.
 //! [`register`] judges it by requests and responses alone. The model does not cover ring changes,

@@ -5,8 +5,7 @@
 //! runs on one thread and on virtual time, so they do not depend on the speed of the machine.
 //!
 //! `cargo test --features full-simulation --test simulation budgets -- --nocapture` prints the
-//! counts. See
-//! `docs/internals/counters.md` for what they exclude.
+//! counts. See `docs/internals/testing.md` for what they exclude.
 
 use std::fmt::{self, Write};
 use std::ops::Range;
@@ -71,7 +70,7 @@ fn request_paths_stay_within_their_budgets() {
         "the cost per operation exceeds its budget:\n{overruns}\
          Run `cargo test --features full-simulation --test simulation budgets -- --nocapture` \
          before and after your change to see what it added. \
-         docs/internals/counters.md explains how to find the call sites. If the \
+         docs/internals/testing.md explains how to find the call sites. If the \
          cost is justified, raise BUDGETS in tests/simulation/budgets.rs."
     );
 }

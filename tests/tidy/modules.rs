@@ -1,4 +1,6 @@
-//! Checks the order of the top-level modules of `coterie-core` and `coterie-node` (decision 0035).
+//! Checks the order of the top-level modules of `coterie-core` and `coterie-node`.
+//!
+//! See `docs/ARCHITECTURE.md`.
 //!
 //! A module may import only the modules before it, so the modules cannot form a cycle. The files
 //! inside one module are checked by `cycles.rs`.

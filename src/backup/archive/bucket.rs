@@ -1,5 +1,7 @@
 //! A backup destination in Amazon S3, Google Cloud Storage or Azure Blob Storage, accessed through
-//! the `object_store` crate (decision 0024).
+//! the `object_store` crate.
+//!
+//! See `docs/internals/backups.md`.
 //!
 //! That crate is asynchronous. Each store runs it on a private single-threaded runtime, driven by
 //! the blocking threads that call the store. Hashing and TLS for large chunks therefore never run

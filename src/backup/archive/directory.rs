@@ -151,8 +151,9 @@ impl DirectoryStore {
             }
         };
         // Use a positioned write (`pwrite`), because the `coterie` binary intercepts that call and
-        // splits it into small writes (see `chunked_writes.rs` and design decision 0003). One large
-        // write could occupy a core in the kernel for milliseconds and delay client requests.
+        // splits it into small writes (see `chunked_writes.rs` and `docs/internals/storage.md`).
+        // One large write could occupy a core in the kernel for milliseconds and delay client
+        // requests.
         let written = file.write_all_at(bytes, 0).and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&temp_path, path)) {
             let _best_effort = fs::remove_file(&temp_path);

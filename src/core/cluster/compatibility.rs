@@ -8,7 +8,7 @@
 //! Invariant: the active version never decreases, and only increases to a version that all members
 //! support.
 //!
-//! [`crate::codec`] describes how a format changes. See decision 0105 in `docs/decisions`.
+//! [`crate::codec`] describes how a format changes. See `docs/internals/network.md`.
 
 use std::fmt;
 

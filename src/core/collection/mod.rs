@@ -4,13 +4,13 @@
 //! length and a unique ID, and the key of every element row starts with that ID. An operation
 //! therefore costs only the rows that it touches. Deleting, expiring or renaming a collection
 //! changes only the header. Elements whose header is gone are unreachable, and the leader removes
-//! them in the background. See decision 0079 in `docs/decisions`.
+//! them in the background. See `docs/internals/redis.md`.
 //!
 //! Hashes and sets ([`map`]), [`list`]s, [`sorted_set`]s and [`stream`]s access their rows through
 //! the ordered row [`store`], and know nothing about replication.
 //!
 //! Encryption at rest does not cover row keys. The key of an element row must therefore contain
-//! neither user data nor an unkeyed hash of it (decision 0079).
+//! neither user data nor an unkeyed hash of it.
 
 mod counted_tree;
 pub(crate) mod discarded;

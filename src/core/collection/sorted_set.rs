@@ -3,11 +3,10 @@
 //! A [`Map`] stores the score of each member, and an index keeps the members in order. The index is
 //! a counted B+tree, so every range query is first converted to a range of ranks. That conversion,
 //! an insertion and a removal each access a logarithmic number of rows. Members and scores are
-//! stored only in row values, which encryption at rest covers. See decision 0079 in
-//! `docs/decisions`.
+//! stored only in row values, which encryption at rest covers. See `docs/internals/redis.md`.
 //!
-//! A large range removal changes only the index. Until the discarded rows have been reclaimed, a row
-//! of the map is *stale* unless the index has its member (decision 0079).
+//! A large range removal changes only the index. Until the discarded rows have been reclaimed, a
+//! row of the map is *stale* unless the index has its member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range, RangeBounds};

@@ -1,7 +1,7 @@
 //! The limits of a *chunk*: independent requests of one kind that share a message to their replicas.
 //!
 //! A chunk is only a faster way to serve its requests. Each keeps its own outcome, and one that the
-//! chunk does not serve runs on its own. See decision 0180 in `docs/decisions`.
+//! chunk does not serve runs on its own. See `docs/internals/writes.md`.
 
 use crate::cluster::compatibility::ProtocolVersion;
 

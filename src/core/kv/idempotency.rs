@@ -10,7 +10,7 @@
 //!    Most requests have one part. A batch has one per item, and a range delete one per shard.
 //!
 //! A claim is not a lock. Any attempt may repeat both steps, so a coordinator that fails between
-//! them leaves nothing to recover. See decision 0063 in `docs/decisions`.
+//! them leaves nothing to recover. See `docs/internals/raft.md`.
 
 use std::num::NonZeroU64;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! The page that a replica of a quorum keyspace returns, in which runs can replace dead rows.
 //!
 //! A row is *dead* if it is a tombstone or has expired. A run omits only the dead rows that cannot
-//! merge into a live one. See decision 0067.
+//! merge into a live one. See `docs/internals/reads.md`.
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::{KeyRange, Page};

@@ -1,4 +1,6 @@
-//! The network distance from this node to its peers (decision 0058).
+//! The network distance from this node to its peers.
+//!
+//! See `docs/internals/raft.md`.
 //!
 //! A *location* is a zone within a region. The distance to a peer has two parts: how much of its
 //! location it shares with this node, and the *baseline round-trip time* to that location.

@@ -1,4 +1,6 @@
-//! Decides which writes a keyspace accepts as it reaches its storage quota (decision 0102).
+//! Decides which writes a keyspace accepts as it reaches its storage quota.
+//!
+//! See `docs/internals/overload.md`.
 //!
 //! *Usage* is the size of one copy of the live rows, with a fixed overhead for each row. It does not
 //! depend on the replication factor or the storage engine, and excludes tombstones.

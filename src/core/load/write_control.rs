@@ -11,7 +11,7 @@
 //! engine's speed, of the number of coordinators, or of the rows that a request produces. If the
 //! engine stalls, the rate declines gradually as the backlog grows.
 //!
-//! See decision 0102 in `docs/decisions`.
+//! See `docs/internals/overload.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -7,7 +7,8 @@
 //! A partition that the cursor does not cover needs a *full comparison*, which compares the digests
 //! of consecutive key ranges. The peer lists the row versions of a range only if its digest differs.
 //!
-//! Decision 0140 explains the design, and `docs/internals/consistency.md` has the proof.
+//! `docs/internals/hints-and-repair.md` explains the design, and `docs/internals/consistency.md`
+//! has the proof.
 
 pub mod cursor;
 mod partition_bitmap;

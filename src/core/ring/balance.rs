@@ -17,8 +17,8 @@
 //!    reached at their loads, and they are not considered again for this rank.
 //!
 //! A slot changes its node only if that improves the balance, so balanced lists are left unchanged.
-//! All arithmetic is on integers, because every node must compute the same result. Decision 0072
-//! has the measurements from which the tie-breaking rules were chosen.
+//! All arithmetic is on integers, because every node must compute the same result.
+//! `balance_tests.rs` has the measurements from which the tie-breaking rules were chosen.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,6 +1,6 @@
 //! Tests of how evenly a layout balances load, and of how many replicas a change moves.
 //!
-//! To print the table in decision 0072, run `cargo test -p coterie-core ring::balance_tests --
+//! To print the measurements as a table, run `cargo test -p coterie-core ring::balance_tests --
 //! --ignored --nocapture`.
 
 use super::tests::{build_layout, member, owner_changes, ring_of};
@@ -155,7 +155,7 @@ fn maximum_partition_count_is_balanced() {
 }
 
 #[test]
-#[ignore = "prints the table for decision 0072"]
+#[ignore = "prints the table of measurements"]
 fn print_balance_table() {
     println!("| zones | largest N | fullest | join, mean | worst | leave, mean | worst |");
     for (zones, depth) in [(0, 3), (0, 5), (3, 3), (5, 3)] {

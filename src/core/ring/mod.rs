@@ -9,7 +9,7 @@
 //! The system group commits each layout, and derives it from the previous one. A node claims
 //! partitions clockwise from the tokens of its vnodes, as in consistent hashing, but only until it
 //! has its fair share, and only from nodes that have more than theirs. `balance` has the algorithm,
-//! and decision 0072 the measurements.
+//! and `balance_tests.rs` the measurements.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! What a shard does for clients: its access level, and whether a restore is loading it.
 //!
 //! The level is replicated state, so it applies in log order. No command that follows a change can
-//! evade it, whichever leader has proposed that command. See decision 0150 in `docs/decisions`.
+//! evade it, whichever leader has proposed that command. See `docs/internals/backups.md`.
 
 use crate::cluster::system::lifecycle::{Access, AccessSetting};
 use crate::codec::{codec_enum, codec_structs};

@@ -4,8 +4,8 @@
 //! maximum value size. These two can differ between replicas, so the command includes them.
 //!
 //! A command is encoded once, by the node that received the request. The same bytes are forwarded
-//! to the leader, replicated and written to the WAL. See decision 0105 in `docs/decisions`. The
-//! leader only fills in the time, which has a fixed position ([`Command::stamp_encoded`]).
+//! to the leader, replicated and written to the WAL. See `docs/internals/network.md`. The leader
+//! only fills in the time, which has a fixed position ([`Command::stamp_encoded`]).
 
 #[cfg(test)]
 mod tests;

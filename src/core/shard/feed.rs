@@ -11,7 +11,7 @@
 //! A feed that starts after some changes begins with a *marker*, which is a row without changes. Its
 //! time shows that the missing changes are older, which a watch that starts in the past must know.
 //!
-//! See `docs/internals/watches.md` and decision 0126 in `docs/decisions`.
+//! See `docs/internals/watches.md`.
 
 use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs};
 use crate::plant;

@@ -28,7 +28,7 @@
 //!
 //! Values expire by the group's time, [`AppliedState::time_ms`], which advances to the time in each
 //! command. It is separate from the revision, so that [`Operation::ResetTime`] can set it back
-//! while versions and fencing tokens keep increasing (decision 0046 in `docs/decisions`).
+//! while versions and fencing tokens keep increasing (see `docs/internals/clocks.md`).
 //!
 //! # Snapshots
 //!
@@ -724,7 +724,7 @@ pub const MAX_TXN_READ_BYTES: u64 = 32 << 20;
 ///
 /// An entry is applied atomically, so the limit must be well below the memtable backlog of a small
 /// node. The lower bound is the size of a request. The upper bound lets the rows and their copies
-/// in the change feed fit in one WAL record. See decision 0069.
+/// in the change feed fit in one WAL record. See `docs/internals/transactions.md`.
 pub fn max_txn_write_bytes(max_value_bytes: u32) -> u64 {
     (4 * u64::from(max_value_bytes)).clamp(4 << 20, 28 << 20)
 }

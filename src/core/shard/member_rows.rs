@@ -1,9 +1,9 @@
 //! Applies updates of sets and hashes, and conditions on fields, in the state machine.
 //!
 //! Both types are a [`Map`], regardless of the protocol that created them. Redis commands change
-//! the rows in a procedure at the leader. In contrast, every replica evaluates these actions, so that
-//! they can be part of any transaction. They must therefore be deterministic, and may read only rows
-//! whose keys can be derived from the header. See decision 0079 in `docs/decisions`.
+//! the rows in a procedure at the leader. In contrast, every replica evaluates these actions, so
+//! that they can be part of any transaction. They must therefore be deterministic, and may read
+//! only rows whose keys can be derived from the header. See `docs/internals/redis.md`.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 

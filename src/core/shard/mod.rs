@@ -27,8 +27,8 @@
 //! * [`feed`]: the stored history of changes, from which watches resume.
 //! * [`tombstones`]: the watermark behind which tombstones are removed.
 //!
-//! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
-//! `docs/decisions` describes how those rows are made durable.
+//! The state machine does no I/O: its rows are kept in the node's storage.
+//! `docs/internals/storage.md` describes how those rows are made durable.
 
 pub mod access;
 pub mod applied_state;

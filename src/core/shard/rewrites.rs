@@ -2,8 +2,8 @@
 //!
 //! An append or a TTL change stores the whole value again, so a short command can cause megabytes
 //! of work on every replica. Replicas cannot reject a committed entry, so the leader must admit the
-//! command by that work. The estimate never affects the outcome of a command. See decisions 0034
-//! and 0069.
+//! command by that work. The estimate never affects the outcome of a command. See
+//! `docs/internals/overload.md` and `docs/internals/transactions.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

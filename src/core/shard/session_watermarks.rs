@@ -6,7 +6,7 @@
 //! only compared with other start times, so this is safe whatever the clocks say.
 //!
 //! Clocks affect only whether a *new* session is accepted. Three rules keep a wrong or malicious
-//! clock from locking out other clients (decision 0063 in `docs/decisions`):
+//! clock from locking out other clients (see `docs/internals/raft.md`):
 //!
 //! * A session cannot start more than [`MAX_START_LEAD_MS`] after the group's time.
 //! * Each user has a separate watermark.

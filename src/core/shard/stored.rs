@@ -6,8 +6,8 @@
 //! [`ValueKind`]. A deleted key has a tombstone, as in a quorum keyspace.
 //!
 //! A value expires when the Raft group's time reaches the value's expiry time. That time is
-//! replicated state, so every replica expires a value at the same log entry (see decision 0046 in
-//! `docs/decisions`).
+//! replicated state, so every replica expires a value at the same log entry (see
+//! `docs/internals/clocks.md`).
 
 use bytes::{Buf, BufMut, Bytes};
 

@@ -9,7 +9,7 @@
 //! its store whenever it likes, and all replicas still apply commands identically. The leader
 //! raises the watermark with a command, when [`WatermarkScheduler`] says so.
 //!
-//! See `docs/internals/tombstones.md` and decision 0058 in `docs/decisions`.
+//! See `docs/internals/tombstones.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

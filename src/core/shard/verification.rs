@@ -8,7 +8,7 @@
 //!   digests at the same log index. It finds replicas that applied an entry differently.
 //!
 //! Neither check appends to the Raft log or pauses the group. [`judge_replica`] turns their results
-//! into a [`Verdict`]. See decision 0023 in `docs/decisions`.
+//! into a [`Verdict`]. See `docs/internals/rollbacks.md`.
 //!
 //! # Scanning under concurrent writes
 //!

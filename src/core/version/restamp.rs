@@ -1,4 +1,6 @@
-//! Gives a row a new version, for a keyspace that is being filled (decision 0150).
+//! Gives a row a new version, for a keyspace that is being filled.
+//!
+//! See `docs/internals/backups.md`.
 //!
 //! The new row has the content and the expiry that clients saw in the old one, and none of its
 //! history. It depends only on that row and the [`Stamp`], so writing it twice changes nothing.

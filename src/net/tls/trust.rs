@@ -47,7 +47,7 @@ impl TrustedIssuers {
 }
 
 /// Returns the rustls crypto provider, which is based on `ring`. The provider does not support
-/// post-quantum key exchange (see `docs/decisions/0022-built-in-ca.md`).
+/// post-quantum key exchange (see `docs/internals/security.md`).
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     #[expect(deprecated, reason = "the provider that replaces `ring` takes too long to build")]
     Arc::new(ring::default_provider())

@@ -1,7 +1,7 @@
 //! Derives the sizes of memtables, queues and caches from the single `--memory` limit.
 //!
 //! The pools for work in flight share the memory that these sizes leave. See
-//! `docs/decisions/0034-single-memory-budget.md` for the limitations of this model.
+//! `docs/internals/overload.md` for the limitations of this model.
 
 use std::fs;
 use std::path::Path;

@@ -2,7 +2,7 @@
 //!
 //! A new value is parsed like a command-line flag and validated together with all other settings.
 //! The change is kept only in memory, so it is lost on restart (see
-//! `docs/decisions/0029-identical-node-settings.md`).
+//! `docs/internals/membership.md`).
 
 use std::collections::BTreeMap;
 

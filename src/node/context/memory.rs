@@ -1,4 +1,6 @@
-//! The node's memory for work in flight, divided into pools (decision 0034).
+//! The node's memory for work in flight, divided into pools.
+//!
+//! See `docs/internals/overload.md`.
 //!
 //! A pool lends nothing to another one. Clients that stop reading can therefore fill only the pool
 //! that holds their responses, and no client can take the memory with which Raft applies entries.

@@ -11,10 +11,10 @@
 //! budget has ample capacity. Otherwise the proposal is *parked* until the size has been fetched.
 //! Other proposals may overtake a parked one. That is safe, because requests that are in flight
 //! together have no defined order: a pipeline starts a write only when the previous write of the
-//! key has finished. See decision 0034.
+//! key has finished. See `docs/internals/overload.md`.
 //!
 //! The rewrites of a transaction across shards are all charged to its commit, so that only one
-//! leader has to admit them. Its prepares count as reads. See decision 0069.
+//! leader has to admit them. Its prepares count as reads. See `docs/internals/transactions.md`.
 //!
 //! The work of a range delete is unknown until it is applied, and all later entries wait for it. A
 //! leader therefore has at most one unapplied range delete, and parks the others in a second queue.

@@ -1,4 +1,6 @@
-//! The node's budget for the working memory of turns (decision 0034).
+//! The node's budget for the working memory of turns.
+//!
+//! See `docs/internals/overload.md`.
 //!
 //! All turns allocate from a shared pool. One turn at a time may hold the *large grant*, a permit
 //! to exceed the pool up to the per-call memory limit. If the pool is exhausted and the large grant

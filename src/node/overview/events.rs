@@ -2,8 +2,7 @@
 //!
 //! Each node keeps its own [`EventLog`] in memory. Most entries come from an [`EventDetector`],
 //! which compares consecutive samples of the node's view of the cluster. Several nodes usually
-//! observe the same event, so [`merge_events`] combines their logs into one history. See decision
-//! 0090.
+//! observe the same event, so [`merge_events`] combines their logs into one history.
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
 //! Changes the TTL of a last-write-wins value.
 //!
 //! The coordinator reads the value and writes it back with the same version, the new expiry and a
-//! new [expiry version](RowData::expiry_version). Because the version is unchanged, the write cannot
-//! undo a concurrent put or delete. Decision 0123 has the design.
+//! new [expiry version](RowData::expiry_version). Because the version is unchanged, the write
+//! cannot undo a concurrent put or delete. `docs/internals/tombstones.md` has the design.
 
 use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{Guarantee, Receipt, Reply, RequestError, RequestOptions};

@@ -7,7 +7,8 @@
 //! is recorded in the start file (`begun.json`) can complete.
 //!
 //! A backup is complete only if it can be restored: before the manifest is written, every member
-//! must see the backup's files, and the files of its base backups must exist (decision 0024).
+//! must see the backup's files, and the files of its base backups must exist (see
+//! `docs/internals/backups.md`).
 //!
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 

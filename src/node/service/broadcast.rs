@@ -12,7 +12,7 @@
 //!   *lagging*: it still receives messages, but publishers do not wait for it or count its
 //!   deliveries until it has responded to a probe in time.
 //!
-//! See decision 0080 in `docs/decisions`.
+//! See `docs/internals/redis.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -2,7 +2,7 @@
 //!
 //! Every node serves every request, so the choice affects only availability and latency. It uses
 //! this node's own view of the cluster, and needs no I/O. Nodes that have the same view choose the
-//! same node. See decision 0080 in `docs/decisions`.
+//! same node. See `docs/internals/redis.md`.
 
 pub mod addresses;
 

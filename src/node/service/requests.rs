@@ -29,8 +29,8 @@
 //! The value holds the deadline and the reserved resources, and gives the service access to the
 //! coordinators.
 //!
-//! Disk space, and the quota of a strong keyspace, are checked by the nodes that store the data, not
-//! here. See decision 0102 in `docs/decisions`.
+//! Disk space, and the quota of a strong keyspace, are checked by the nodes that store the data,
+//! not here. See `docs/internals/overload.md`.
 
 mod arrival;
 mod chunks;

@@ -4,7 +4,7 @@
 //! The leader of a shard checks for space before it appends an entry. A replica cannot reject the
 //! entry later, because that would block the subsequent entries that free space. Commands are
 //! checked in this module. A procedure call is checked after it has produced its writes. See
-//! decision 0102.
+//! `docs/internals/overload.md`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
-//! Enforcement of a script's time and memory limits (decision 0110).
+//! Enforcement of a script's time and memory limits.
+//!
+//! See `docs/internals/redis.md`.
 //!
 //! While a script runs, a [`Budget`] supervises its Lua state. The patched interpreter calls the
 //! budget every few milliseconds to check the time limit, and whenever the heap needs to grow.

@@ -2,7 +2,7 @@
 //!
 //! A script runs at the leader of a shard, inside the transaction of its call and with the caller's
 //! permissions. Only its writes are replicated. The node that the client is connected to keeps the
-//! script cache, and turns `EVALSHA` into `EVAL`. See decision 0081 in `docs/decisions`.
+//! script cache, and turns `EVALSHA` into `EVAL`. See `docs/internals/redis.md`.
 //!
 //! A script can fail in two ways:
 //!

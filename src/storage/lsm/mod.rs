@@ -8,10 +8,10 @@
 //! only a small part of the data at a time. A flush is atomic in each tree, and
 //! `LsmEngine::flush` orders the trees as the [`Engine`] trait requires.
 //!
-//! `layout` and `prefixes` describe the keys. `tree` opens and flushes a tree, and `view` serves the
-//! point reads that miss the row cache. `compaction` chooses what to `merge`, guided by `garbage`.
-//! `writeback` keeps table writes from delaying WAL commits. `table` verifies files, and `salvage`
-//! reads a corrupt tree. See decision record 0033.
+//! `layout` and `prefixes` describe the keys. `tree` opens and flushes a tree, and `view` serves
+//! the point reads that miss the row cache. `compaction` chooses what to `merge`, guided by
+//! `garbage`. `writeback` keeps table writes from delaying WAL commits. `table` verifies files, and
+//! `salvage` reads a corrupt tree. See `docs/internals/storage.md`.
 
 mod compaction;
 mod directories;

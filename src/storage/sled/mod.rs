@@ -18,7 +18,7 @@
 //! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
 //! key order. With a million rows in sorted batches of 1,000, that takes 9 µs of CPU per row.
 //! Unsorted inserts take 14 µs, and sled's own batches take 18–21 µs and block all readers.
-//! Decision record 0003 compares this layout with others.
+//! `docs/internals/storage.md` compares this layout with others.
 //!
 //! The applied LSN, which records how much of the WAL the engine contains, is stored in the
 //! checkpoint marker. After a crash, the rows since that checkpoint are merely applied again.

@@ -1,4 +1,6 @@
-//! Tests values of 8 MiB on nodes with the smallest memory limit (decision 0080).
+//! Tests values of 8 MiB on nodes with the smallest memory limit.
+//!
+//! See `docs/internals/redis.md`.
 
 use std::fs;
 use std::io::{BufRead, Read, Write};

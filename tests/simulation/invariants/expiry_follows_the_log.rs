@@ -6,7 +6,7 @@
 //! fencing tokens, which are revisions, only increase.
 //!
 //! The invariant holds because the expiry time is part of the record and the group's time is
-//! replicated state (decision record 0046).
+//! replicated state (see `docs/internals/clocks.md`).
 //!
 //! The check replays the applied entries on a model of the group's time and of all expiry times,
 //! and compares the actual result of each operation with the model's.

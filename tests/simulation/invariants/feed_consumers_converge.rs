@@ -1,5 +1,5 @@
-//! After healing, a consumer of a quorum keyspace's change feed has the rows that the replicas have.
-//! Its watch is `lost` only for one of the causes in decision 0126.
+//! After healing, a consumer of a quorum keyspace's change feed has the rows that the replicas
+//! have. Its watch is `lost` only for one of the causes in `docs/internals/watches.md`.
 //!
 //! The consumer keeps the highest version of each key, and takes a new snapshot after a loss. A key
 //! is checked only if its primaries agree, which the final reads ensure for the workloads' keys.

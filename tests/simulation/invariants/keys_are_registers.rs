@@ -1,7 +1,7 @@
 //! Gets, puts and deletes of a last-write-wins key are linearizable at majority quorums, through any
 //! retry. A write that its client has abandoned does not overwrite a later write of that client.
 //!
-//! This holds because all attempts of a write have one stamp (decision 0049).
+//! This holds because all attempts of a write have one stamp (see `docs/internals/writes.md`).
 
 use coterie_test_support::linearizability::abandoned;
 use coterie_test_support::linearizability::history::{Call, Operation, Verdict};

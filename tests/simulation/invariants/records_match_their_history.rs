@@ -10,9 +10,9 @@
 //!   or if all TTLs that may apply to the item have ended.
 //! * An update with an unknown outcome may take effect at any later time, at most once.
 //!
-//! If rows are reaped, a delayed row can show a removed item until its receiver is compared with its
-//! sender (decision 0122). The removal of an item that is older than the reaping age is therefore
-//! checked only in the final read, which includes the sender.
+//! If rows are reaped, a delayed row can show a removed item until its receiver is compared with
+//! its sender (see `docs/internals/records.md`). The removal of an item that is older than the
+//! reaping age is therefore checked only in the final read, which includes the sender.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -9,7 +9,8 @@
 //! peers' clocks. Operations during which a wall clock was adjusted are not checked.
 //!
 //! The invariant holds because the expiry time is computed once and is then stored and replicated
-//! with the value: in the WAL, the storage engine, hints and repairs (see design decision 0123).
+//! with the value: in the WAL, the storage engine, hints and repairs (see
+//! `docs/internals/tombstones.md`).
 
 use std::collections::BTreeMap;
 

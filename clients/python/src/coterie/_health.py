@@ -1,6 +1,6 @@
 """Judges nodes by the client's own requests: which are overdue, and which nodes to avoid.
 
-`docs/concepts/client-failover.md` describes the algorithm. This module performs no I/O, reads no
+`src/client/failover.rs` describes the algorithm. This module performs no I/O, reads no
 clock, and is not thread-safe. All times are in seconds.
 """
 

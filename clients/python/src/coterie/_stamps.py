@@ -4,7 +4,7 @@ A stamp is the version of a write. Every attempt carries the same one, so a dupl
 nothing, and a late attempt loses to the client's next write. A client derives stamps from the
 nodes' time, never from its wall clock, or else gets one from `PrepareWrite`.
 
-See `docs/decisions/0049-writes-take-effect-once.md`. This module performs no I/O.
+See `docs/internals/writes.md`. This module performs no I/O.
 """
 
 import math

@@ -1,4 +1,6 @@
-//! Hidden keyspaces, and how they get a name or lose it (decision 0150).
+//! Hidden keyspaces, and how they get a name or lose it.
+//!
+//! See `docs/internals/backups.md`.
 //!
 //! A keyspace is hidden while a restore fills it, and while it is in the trash. It gets a name through
 //! a [`Takeover`], which restricts the keyspace that has the name until the two are swapped.

@@ -1,4 +1,5 @@
-//! Partition moves while a region is unreachable. Decision 0007 explains the design.
+//! Partition moves while a region is unreachable. `docs/internals/partitions.md` explains the
+//! design.
 //!
 //! The region that is cut off keeps its old ring and continues to serve requests with it. The other
 //! regions can still change their nodes:

@@ -1,5 +1,5 @@
 //! Chooses the nodes and the preferred leader of every shard. This is the only module that makes
-//! placement decisions for strong keyspaces (decision 0058).
+//! placement decisions for strong keyspaces (see `docs/internals/raft.md`).
 //!
 //! The planner runs when the system group applies a command that creates a strong keyspace, changes
 //! its N or its regions, or changes the members of the ring. The result is stored as each group's

@@ -1,4 +1,6 @@
-//! Memory accounting for running calls (decision 0034).
+//! Memory accounting for running calls.
+//!
+//! See `docs/internals/overload.md`.
 //!
 //! A procedure reserves memory from the turn's [`WorkingMemory`] before it allocates an amount that
 //! depends on its input or on stored data. There are two ways to reserve:

@@ -2,7 +2,7 @@
 //!
 //! Row keys are not encrypted, so they contain only numbers, which are never reused. Counted trees
 //! map entry IDs and names to these numbers. All rows are read by key, so tombstones cost nothing.
-//! See decision 0079.
+//! See `docs/internals/redis.md`.
 //!
 //! | Row | Key after the collection ID | Value |
 //! |---|---|---|

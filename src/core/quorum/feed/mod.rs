@@ -1,4 +1,6 @@
-//! The change feed of a quorum keyspace (decision 0126).
+//! The change feed of a quorum keyspace.
+//!
+//! See `docs/internals/watches.md`.
 //!
 //! Replicas have no common order of writes, so each node keeps its own change [`log`], and a watch
 //! follows the logs of all owners. The [`tracker`] holds the watch's position in each log, and uses

@@ -22,7 +22,7 @@
 //! then on rejects every commit with a start time at or below the fence. Forgetting a decision
 //! raises the fence too. A transaction is therefore decided at most once, whatever the clocks show.
 //!
-//! See `docs/internals/transactions.md` and decision 0069 in `docs/decisions`.
+//! See `docs/internals/transactions.md`.
 
 mod command;
 mod plan;

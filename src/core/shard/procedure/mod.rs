@@ -3,7 +3,7 @@
 //! An ordinary command is replicated first and executed by every replica, so it must be
 //! deterministic and cheap. A procedure is executed once, by the leader, and only the rows that it
 //! writes go into the Raft log. It may therefore read any number of rows, use randomness and run a
-//! script. The Redis commands are one procedure. See decision 0078 in `docs/decisions`.
+//! script. The Redis commands are one procedure. See `docs/internals/redis.md`.
 //!
 //! * [`ShardTransaction`] is the interface through which a procedure reads and writes rows.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and

@@ -1,4 +1,6 @@
-//! The turns whose entries are in the leader's log, but are not applied yet (decision 0078).
+//! The turns whose entries are in the leader's log, but are not applied yet.
+//!
+//! See `docs/internals/redis.md`.
 //!
 //! The entries of a turn hold the rows that it wrote, and replicas apply them unconditionally. The
 //! leader therefore knows the state after those entries in advance, and can run the next turn while

@@ -1,4 +1,6 @@
-//! The tasks that fill a hidden keyspace (decision 0150).
+//! The tasks that fill a hidden keyspace.
+//!
+//! See `docs/internals/backups.md`.
 //!
 //! A task reads one partition or shard from a [`RowSource`], and writes its rows by their keys, so the
 //! target may be divided differently. `service::backup::takeover` coordinates the tasks.

@@ -1,5 +1,5 @@
 //! Exports finished spans to a collector using the OpenTelemetry protocol (OTLP) over HTTP with
-//! JSON encoding. See design decision 0090.
+//! JSON encoding.
 //!
 //! Request handlers never contact the collector. They only append spans to a bounded queue, and one
 //! task sends the queued spans in batches. It retries one batch at a time, a limited number of

@@ -1,6 +1,7 @@
 //! Issues and checks the stamps that make a client's puts and deletes safe to retry.
 //!
-//! A stamp is the version of a write. Decision 0049 explains why the coordinator never changes it.
+//! A stamp is the version of a write. `docs/internals/writes.md` explains why the coordinator never
+//! changes it.
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};

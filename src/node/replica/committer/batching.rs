@@ -1,4 +1,6 @@
-//! Decides whether a group commit waits for more writes (decision 0005).
+//! Decides whether a group commit waits for more writes.
+//!
+//! See `docs/internals/storage.md`.
 //!
 //! A short wait saves WAL syncs, but only if enough writers exist to fill the batch. The write rate
 //! does not reveal that: a few clients can write quickly, yet they send nothing while they wait for

@@ -1,4 +1,6 @@
-//! Coordinates the steps with which hidden keyspaces take over names (decision 0150).
+//! Coordinates the steps with which hidden keyspaces take over names.
+//!
+//! See `docs/internals/backups.md`.
 //!
 //! Restores, changes of the shard count and `undrop --replace` all run here.
 
