@@ -64,7 +64,8 @@ pub(super) fn write_back(file: &File) {
     let file = std::os::fd::AsRawFd::as_raw_fd(file);
     // Make the system call directly instead of calling libc's `sync_file_range`. This binary
     // overrides that function with `fdatasync` to make sled durable (see
-    // `docs/internals/storage.md`). SAFETY: the call takes only integer arguments.
+    // `docs/internals/storage.md`).
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::syscall(libc::SYS_sync_file_range, file, 0_i64, 0_i64, flags) };
 }
 
