@@ -147,7 +147,7 @@ impl Coordinator {
         if timestamp.wall_ms() > newest_ms + MAX_LEAD_MS
             && self.ownership.replica.clock.is_too_far_ahead(timestamp)
         {
-            let problem = "it is more than --max-clock-offset ahead of this node's clock";
+            let problem = "it is too far ahead of this node's clock; check the clocks of all nodes";
             return Err(RequestError::InvalidStamp { problem });
         }
         Ok(())
