@@ -7,6 +7,10 @@
 //! The ready-made service in `tonic_health` is not used, because it would have to be notified of
 //! every change in readiness. This implementation queries the node on each check instead, so the
 //! result is never stale.
+//!
+//! A `Health/Watch` stream ends after 30 seconds unless its connection has authenticated. While
+//! authentication is disabled, any token, Redis command or request to an endpoint that is not
+//! public authenticates a connection.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /v1/admin/inspect`.
+//!
+//! Replicas agree if all responded and have the same row. Siblings and records with the same writes
+//! agree even if their versions differ. "Newest" refers only to the replicas that responded. The
+//! joining and leaving owners of a moving partition are listed too. A replica of a shard is
+//! `unavailable` while it waits for a snapshot, or until it has had contact with a leader.
 
 use coterie_core::kv::Guarantee;
 use coterie_core::kv::inspection::KeyCopyView;

@@ -6,6 +6,9 @@
 //!
 //! An import must notice a missing line, even if the collection changes during the export. The
 //! `length` in a line therefore exceeds the number of elements so far, except in the last line.
+//!
+//! A CSV export describes itself in columns, which unlike quotes or comments survive being saved by
+//! a spreadsheet.
 
 pub(super) mod csv;
 

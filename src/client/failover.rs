@@ -4,6 +4,20 @@
 //! Gossip needs seconds to declare a node down, so the client judges nodes by its own requests.
 //! These types do no I/O and read no clock. `docs/concepts/retries.md` describes the rules, which
 //! the Python client follows too.
+//!
+//! The overdue threshold applies to small reads and writes of single keys. A listing in a quorum
+//! keyspace, the client's lookups of members and keyspaces, and a request that a node forwards to a
+//! leader are overdue after a fixed second. A request above 128 KiB gets the whole timeout, and its
+//! node is probed every second. Watches, transactions, batches, range deletes, listings in strong
+//! keyspaces and admin calls are never overdue; if they are safe to retry, they leave a frozen node
+//! after half of their timeout.
+//!
+//! A node is also suspended if a connection fails, an attempt times out, or it responds with
+//! `not_serving`. A hedge never goes to a suspended node.
+//!
+//! A replacement connection resolves the name again and starts at a random one of its addresses,
+//! while requests in flight finish on the old one. A strict client, which most CLI commands use,
+//! hedges only among the nodes that it was given, and does not replace connections.
 
 use std::time::{Duration, Instant};
 

@@ -4,6 +4,22 @@
 //! Each planted bug makes the code take one wrong decision. It is injected by a
 //! [`plant!`](crate::plant) statement next to the code that makes the correct decision. This module
 //! is compiled only for tests and with the `testing` feature.
+//!
+//! The lemma in `docs/internals/consistency.md` has these steps, each with the bugs that break it:
+//!
+//! 1. Every tombstone at or below the floor was on some owner A when A confirmed its fence
+//!    (`HintsIgnoreReapFloor`).
+//! 2. The tombstone has a journal entry, or is in a gap (`RepairsNotLogged`, `JournalForked`).
+//! 3. The end of the journal that A reads is past that entry (`EndsReadBeforeFence`).
+//! 4. Another owner B processes each entry up to that end (`ReapedBeforeSync`, `RoundEndsEarly`,
+//!    `JournalGapIgnored`).
+//! 5. A still has the row (`LossKeepsSyncReports`).
+//! 6. B stores it durably (`FailedFetchSkipped`, `MissingRowsIgnored`, `RepairsBackwards`,
+//!    `ExpiryVersionNotCompared`).
+//! 7. B still has it when it reports (`CursorSurvivesMove`, `CursorSurvivesSalvage`,
+//!    `CursorSurvivesCorruption`, `RepairedBeforeDiscard`).
+//! 8. Rows from before the cursor were compared (`CoveredWithoutComparison`,
+//!    `OccupiedPartitionTakenForEmpty`).
 
 /// A deliberate bug that a test can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

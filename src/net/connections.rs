@@ -38,6 +38,13 @@
 //!
 //! Timeouts are measured with a counter that the accept loop increments once per second, so that
 //! requests never have to read the system clock.
+//!
+//! # Edge cases
+//!
+//! A client that leaves a response unread is closed only while the node is *under pressure*: it is
+//! draining, is at its limit of connections or watches, or uses half of its memory for responses. A
+//! client may pause for a minute within a request, but under pressure it must send the whole
+//! request in that time.
 
 mod heartbeat;
 mod linger;

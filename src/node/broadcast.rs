@@ -11,6 +11,15 @@
 //!
 //! All subscribers share one copy of a payload, which stays charged to the pool for messages until
 //! the last of them has sent it. Mailboxes shrink as that pool fills.
+//!
+//! A node matches every message against all of its patterns and delivers remote messages one at a
+//! time, so many long patterns delay all subscribers. Once the backlog reaches half of
+//! `--max-pending-bytes`, it drops messages (`coterie_broadcasts_dropped_total`) and disconnects
+//! its subscribers.
+//!
+//! Unread messages are limited to twice `--max-pending-bytes`, each counted once plus 160 bytes and
+//! the channel name for each receiver. At that limit, or while a user holds half of it, a
+//! subscriber may have only 64 KiB unread.
 
 pub(crate) mod gaps;
 

@@ -3,6 +3,14 @@
 //!
 //! Names follow the Prometheus conventions: monotonic values are counters, and the units are
 //! seconds, bytes and ratios.
+//!
+//! To count keys without their replicas, divide the sum of `coterie_keyspace_keys` by that of
+//! `coterie_keyspace_share_ratio`.
+//!
+//! While all nodes are up, an increase of `context_read_failures` means that an owner is missing
+//! writes. An increase of `transactions_recovered` means that a node or shard is slow, and one of
+//! `forwarded_writes_resent` that the network of another region is unreliable.
+//! `non_member_messages_rejected` grows if a node has a certificate but is not joining.
 
 mod conditions;
 mod histogram;

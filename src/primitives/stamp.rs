@@ -6,6 +6,10 @@
 //! `docs/internals/writes.md` has the argument.
 //!
 //! All times in this module are readings of a monotonic clock, counted from any fixed instant.
+//!
+//! A client also calls `PrepareWrite` if it has just met a newer version of the key, or if its
+//! upload may outlast an unfetched stamp. It remembers abandoned stamps by key, because they can be
+//! ahead of its clock, and passes them as a lower bound.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

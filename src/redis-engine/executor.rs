@@ -1,4 +1,9 @@
 //! Executes a batch of commands at the leader of a shard.
+//!
+//! The CPU limit of a command or transaction is 5 seconds, or 1 second more than the script limit
+//! if that is longer, and at most six times as much real time. If the request's deadline passes
+//! first, the outcome is unknown. A call's working memory is four times `--max-pending-bytes`, and
+//! at least 64 MiB.
 
 use std::collections::BTreeSet;
 

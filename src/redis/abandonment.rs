@@ -9,6 +9,28 @@
 //! After a [hang](coterie_node::context::hangs), the node finds the command and the close together,
 //! so it looks for the close before it executes anything. If the hang was long, it assumes that the
 //! client has timed out.
+//!
+//! # Limitations
+//!
+//! Cancellation is best effort. A resent write can still be applied twice, and a pop can lose its
+//! element, in these cases:
+//!
+//! * The command or an earlier part of its pipeline was already proposed or sent to quorum
+//!   replicas.
+//! * The leader proposes it before the cancellation arrives. That takes one message delay, longer
+//!   if the link fails or this node hangs, and up to two seconds for a blocking command.
+//! * The client gives up within 100 ms or during a hang of under two seconds. That looks like a
+//!   half-close, after which each batch has two seconds to finish.
+//! * A node hangs between its last check and the proposal.
+//! * A hang goes unnoticed, because it is under 500 ms or the monotonic clock stops too.
+//! * After a hang, the node needs over 100 ms to reach the close, or over a second to accept the
+//!   connection.
+//! * The close is hidden by a proxy, by over 4 MiB of unread commands, or by a large value that
+//!   waits for memory.
+//!
+//! Write pacing delays a write for up to half of its timeout, which counts toward the two seconds
+//! after a half-close. A close during that wait cancels the write. A drained or stopping node does
+//! not pace writes.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -3,6 +3,12 @@
 //! A command with few enough keys runs as one cross-shard transaction. Such a write fails if its
 //! values exceed the transaction's size limit. A command with more keys is atomic only within each
 //! shard. The exception is `MSETNX`: it is rejected instead.
+//!
+//! `MGET` stays atomic above the limit on returned values: it starts again whenever a value above
+//! 40 kB changes while it is read, and fails with `TRYAGAIN` at its timeout. With up to 100 keys,
+//! all of these commands, even `DEL` and `EXISTS`, fail without effect if their stored strings
+//! exceed 32 MiB in one shard. A write that loses the leader of its first key's shard while it
+//! commits has an unknown outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

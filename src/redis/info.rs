@@ -1,5 +1,9 @@
 //! The `INFO` command. It describes this node, except for the numbers of keys, and the storage
 //! quota of the selected database. A figure that the node does not know is never reported as zero.
+//!
+//! Each replica counts `expired_keys`, so the nodes' values must not be added. `keys` and `expires`
+//! are `unknown` if a leader does not respond in 500 ms, `avg_ttl` is always 0, and a quorum
+//! database is listed as `uncounted_dbN`.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;

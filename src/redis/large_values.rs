@@ -5,6 +5,14 @@
 //! A few such commands fill the memory budgets of a small node, so they would be rejected under an
 //! ordinary load. A job queue's worker does not retry the command that stores its copy of a popped
 //! message, and would lose that message. These commands therefore wait for a limited time instead.
+//!
+//! After the wait for memory, a command waits about as long again for an overloaded leader. With
+//! `--memory 256MiB`, a node receives one 8 MiB value at a time, reads of such values can fail
+//! while writers wait, and many shards that store them at once can briefly exceed the memory limit.
+//!
+//! A gRPC or HTTP batch fails from the first value above 4 MiB, and a watch without a change feed
+//! cannot resume once such values exceed its history. Replicas read a string to remove it, so a
+//! shard frees expired strings at about 64 MiB per second.
 
 use std::time::Duration;
 

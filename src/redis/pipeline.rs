@@ -7,6 +7,18 @@
 //! commands in which each command started to arrive before the reply to the previous one was sent.
 //! All commands of a burst belong to one pipeline. If a burst is large enough to have filled a TCP
 //! segment, its pipeline may continue in the next burst. See `docs/internals/redis.md`.
+//!
+//! If a pipeline has had no effect but may continue, the node closes the connection after
+//! `LOADING`, and replaces `TRYAGAIN` with `ERR` unless the pipeline is a transaction. During a
+//! drain, a connection that has written in the last second is served until no input has arrived for
+//! 500 ms (50 ms after a single command or under 512 bytes); after 7 seconds the rest gets `ERR`. A
+//! client that pauses for longer within a pipeline, or times out while replies are withheld, may
+//! still resend it.
+//!
+//! A leaving node closes connections between pipelines once it holds no replicas and half of
+//! `--drain-delay` has passed, and ends blocked commands and subscriptions with `LOADING`; it gives
+//! workers no grace period. A former member closes a connection after rejecting its commands for a
+//! second.
 
 use std::time::Duration;
 

@@ -4,6 +4,15 @@
 //! [`ChannelSpace`]: `write` to publish and `read` to subscribe. A pattern requires the grant for
 //! its literal prefix, which covers every channel that it can match. The
 //! [channels of Sentinel](is_event_channel) are an exception.
+//!
+//! Shard channels are separate from ordinary ones, and otherwise work the same way. `PUBSUB`
+//! reports on all reachable nodes, and only what the user could subscribe to. Turning
+//! authentication on or off disconnects subscribers outside database 0.
+//!
+//! A connection that leaves a message partly read for 30 to 60 seconds is closed without an error.
+//! `RESET` and `QUIT` discard waiting messages; `UNSUBSCRIBE` sends them first, and disconnects the
+//! client if they do not fit in the reply budget. With authentication and outside database 0, the
+//! 2 KiB of a channel name include the keyspace's name and one byte.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,6 +8,16 @@
 //! named fields.
 //!
 //! The command table maps each command to a request, and the engine parses the command's arguments.
+//!
+//! Replies describe only the replicas that took part. Counts, totals and `WRONGTYPE` come from the
+//! replica that applied the write; if concurrent writes give a key different types, one type
+//! remains. Outside record keyspaces, the results of `DEL` and `EXPIRE` come from a read just
+//! before the write, which needs the `read` permission. `PERSIST` always reads first, and writes
+//! nothing if it finds no TTL.
+//!
+//! Fields and members are returned sorted, `HSCAN` and `SSCAN` return one page, `HSET` and `HDEL`
+//! take up to 1,000 non-empty field names, a set in a named field reads as a JSON array, and a TTL
+//! is limited to ten years.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

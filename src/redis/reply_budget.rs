@@ -2,6 +2,8 @@
 //!
 //! The reply to a read is dropped if it does not fit. The reply to a write may hold the only copy of
 //! a value, so its memory is set aside first, and the leader undoes a write whose reply exceeds it.
+//!
+//! Celery sends each result twice in one transaction, so large results need more `--memory`.
 
 use std::sync::Arc;
 

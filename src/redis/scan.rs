@@ -3,6 +3,10 @@
 //!
 //! They work in every kind of keyspace. None of them creates a database: one that has not been used
 //! yet is empty.
+//!
+//! In a transaction or script, these commands fail with `CROSSSLOT` in a sharded keyspace.
+//! Otherwise, `KEYS`, `SCAN` and `RANDOMKEY` there omit the keys that the user may not read, and
+//! `FLUSHDB` is always atomic, and fails beyond the write limit or after five seconds.
 
 use std::time::Duration;
 

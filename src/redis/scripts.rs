@@ -4,6 +4,10 @@
 //! `EVALSHA` into `EVAL`. A client behind a load balancer may load a script on one node and run it
 //! on another, so each node broadcasts the scripts that it receives. The cache is not persistent.
 //! A node that lacks a script replies `NOSCRIPT`, and clients then send the source again.
+//!
+//! A full cache evicts the scripts of the user who has the most. `SCRIPT KILL` replies `NOTBUSY` if
+//! no script has run for 50 ms; a node that takes over 250 ms to respond still aborts its scripts,
+//! but they are not counted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -3,6 +3,15 @@
 //! Every node acts as both a Sentinel and a server. The "master" that it reports is only the node
 //! that [`Endpoints`] recommends: all nodes accept writes, so it is harmless if two of them
 //! disagree. See `docs/internals/redis.md`.
+//!
+//! A node is *cut off* if it reaches no majority of the database's replicas or, for a sharded,
+//! quorum or missing keyspace, less than half of both its region and the cluster. It then replies
+//! `NOQUORUM` to `CKQUORUM`, and closes a connection after `LOADING`.
+//!
+//! `SENTINELS` lists the other healthy nodes. `+switch-master` is sent when any node stops being
+//! healthy and again five seconds later, but not for a leader change alone; a pattern receives it
+//! only if it equals the channel's name. Clients cannot publish to Sentinel's channels, and need no
+//! permission to subscribe. `INFO` never reports `redis_mode:sentinel`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

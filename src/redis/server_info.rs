@@ -6,6 +6,8 @@
 //! can use several nodes at once, the slots are divided to spread the load. The map lists only the
 //! nodes in this node's region, because the node that receives a command determines which region is
 //! local.
+//!
+//! `READONLY`, `READWRITE` and `ASKING` have no effect.
 
 use std::sync::Arc;
 

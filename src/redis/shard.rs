@@ -1,4 +1,10 @@
 //! Sends commands to the leader of one shard, and waits on behalf of blocking commands.
+//!
+//! A command is not sent to a third leader after two have disconnected while they had it, because
+//! it may have crashed them; its outcome is unknown. Waiting pops are exempt. Scripts and commands
+//! with many arguments get additional time. A wait is renewed every two seconds, so waiters are
+//! served only approximately in order. A waiter is served between a pipeline's push and its later
+//! pop, trim or delete, except while its wait is being renewed.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! The counts and rates of commands that `INFO` reports.
+//!
+//! Counts start when the node starts, and cover all databases. They include queued commands, but
+//! not those that scripts call, except in `keyspace_hits` and `keyspace_misses`. `usec` is the time
+//! until the reply was ready, including replication but not blocking, and pipelined commands share
+//! it equally. Network bytes exclude TLS overhead. Instantaneous rates average over about a second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

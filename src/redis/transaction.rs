@@ -3,6 +3,11 @@
 //! The commands of a transaction that access keys become one unit, which the leader of their shard
 //! executes atomically. The others, such as `PUBLISH` and `CLIENT`, are executed by this node once
 //! that unit has committed.
+//!
+//! The permissions of commands without keys are checked only after the commit, except for
+//! `PUBLISH`, `SPUBLISH` and `SCRIPT`. `UNWATCH`, `DISCARD` and `RESET` clear a failed `WATCH`.
+//! `WATCH` on a missing key detects that it was created and deleted again; after
+//! `--tombstone-retention`, deletes of other keys in the shard can abort the transaction too.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,6 +12,10 @@
 //!
 //! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files. The
 //! LSM engine replaces only the directories of its corrupt trees, one at a time.
+//!
+//! The estimate of sled's size after a compaction allows for twice the size of the rows, plus 24 to
+//! 64 MiB. Only a graceful stop makes recent deletes reach the engine first. Encrypted rows stay
+//! encrypted in a rewrite.
 
 mod copy;
 

@@ -2,6 +2,9 @@
 //!
 //! Writes and syncs to such a *lost* file still succeed, but the next start would not find them. Its
 //! contents exist for as long as it is open, so the node keeps every file that it needs open.
+//!
+//! The LSM engine can restore one table for every 16 files of the open file limit, up to 8,192, and
+//! reports the loss of any others. Hint files that are no longer written are left to anti-entropy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Metadata};

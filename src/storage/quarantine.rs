@@ -1,4 +1,8 @@
 //! The directories in which salvage has left a corrupt engine, LSM tree or WAL.
+//!
+//! A directory is deleted once its partitions are repaired, unless the operator has deleted its
+//! `EXPENDABLE` marker. It is kept if a partition had no other replica, or another incomplete or
+//! removed one during its repair, and after `--salvage`, `--accept-loss` or a forced recovery.
 
 use std::io;
 

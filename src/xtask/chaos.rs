@@ -1,4 +1,9 @@
 //! `cargo xtask chaos` runs the test in `tests/containers/chaos.rs` with the user's quorums.
+//!
+//! Seven events cover each fault on one node and on two. A seed repeats the faults, but not their
+//! timing. The image is built from the binary of `cargo run` without pulling anything, and the test
+//! compiles its crates even with `--binary` or `--image`. The test also renews the certificates,
+//! and checks that Redis clients of a strong keyspace observe a linearizable history.
 
 use std::env;
 use std::path::{self, PathBuf};

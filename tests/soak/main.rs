@@ -5,6 +5,10 @@
 //! * [`schedule`] chooses the [`actions`], which the [`operator`] performs.
 //! * [`workloads`] check their own guarantees. [`monitor`], [`checks`] and [`health`] check the rest.
 //! * All of them append to the [`timeline`], from which the [`report`] is written.
+//!
+//! The growth check compares two medians that are a ninth of the run apart, after a repair and a
+//! warm-up. Runs with different seeds can share a machine. Each first removes the nodes, namespaces
+//! and cgroups that interrupted runs have left behind.
 #![cfg(target_os = "linux")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes in real time")]

@@ -2,6 +2,13 @@
 //!
 //! The files contain no cluster data and need no authentication. The console fetches its data with
 //! the token that the user enters.
+//!
+//! The console keeps its token in memory only. It shows a replica as behind if it has more than 256
+//! pending hints, is refilling or lags. Only the serving node's page has hot keys and background
+//! work.
+//!
+//! Opening a key is an ordinary read, which is rate limited, audited and can trigger read repair,
+//! after the replicas were inspected. Browsers cannot request the keys `.` and `..`.
 
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};

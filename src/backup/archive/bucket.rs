@@ -6,6 +6,14 @@
 //! That crate is asynchronous. Each store runs it on a private single-threaded runtime, driven by
 //! the blocking threads that call the store. Hashing and TLS for large chunks therefore never run
 //! on the worker threads that serve client requests.
+//!
+//! `object_store` is used because deployments need each cloud's temporary credentials. Only S3 is
+//! tested against a server.
+//!
+//! `SSL_CERT_FILE` names the CA certificates for all services. Google falls back to application
+//! default credentials and the metadata server, and Azure to a service principal, workload identity
+//! or managed identity. Requests are retried, so an unresponsive service fails a backup only after
+//! one to over 20 minutes.
 
 mod aws;
 mod transport;

@@ -2,6 +2,9 @@
 //!
 //! A node reports only the Raft groups of which it has a replica, so these commands query all
 //! members and combine the responses.
+//!
+//! `--timeout` also sets how long `raft transfer-leader` and `raft recover` wait, which is 10 s and
+//! 60 s by default.
 
 pub(crate) mod recovery;
 pub(crate) mod view;

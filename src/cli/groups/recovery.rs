@@ -7,6 +7,11 @@
 //!
 //! If no current member of a group survives, the group restarts empty. Nodes that stored the
 //! shard before it moved may still have stale rows, but those rows are ignored.
+//!
+//! The transactions at risk are of two kinds. One that is prepared on a shard and decided by a
+//! recovered shard is cancelled if the decision was lost, even if other shards have applied it. One
+//! that is committed on a shard and not confirmed by a recovered shard may lose its writes there.
+//! Stale rows on former owners are deleted because they could bring back deleted keys.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //!
 //! A node validates only one update at a time. A line that takes several is therefore checked against
 //! all limits first, so that an invalid line leaves its key unchanged.
+//!
+//! A record with more than a few hundred fields or 256 KiB takes several writes, so clients can see
+//! it partly imported.
 
 use std::collections::{BTreeMap, BTreeSet};
 

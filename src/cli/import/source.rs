@@ -7,6 +7,13 @@
 //! 3. [`mapping`] turns each document into a row with a key, a value or fields, and an expiry time.
 //!
 //! Lines are counted through all files, so that one number is enough to resume an import.
+//!
+//! JSON objects that share a line count as one line each. A CSV column without a name is called
+//! `column1`, `column2` and so on. An explicit `--delimiter` keeps the spaces that follow it. In
+//! JSON text, DynamoDB's sets become arrays, and its binary data stays in Base64.
+//!
+//! Only a byte order mark or `--encoding` selects an encoding. `csv-core` is used directly, because
+//! the `csv` crate's reader neither limits a row nor reports a missing quote.
 
 mod csv;
 pub(in crate::cli) mod document;

@@ -16,6 +16,14 @@
 //!
 //! A node without seeds holds no election. It listens for [`LONE_CLAIM_WAIT`], and bootstraps only
 //! if no survivor expects a member at its address.
+//!
+//! Seeds are identified only by address, so each node must be listed once, and DNS that leads all
+//! seeds to other new nodes produces a separate cluster. Where seed lists differ, the loss of their
+//! common seeds can produce a second cluster.
+//!
+//! If a node that has received a vote loses its disk before another seed has joined, the others
+//! wait for it forever. The bootstrap node's `expected-nodes` is recorded, and has no effect once
+//! the cluster has formed.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -9,6 +9,9 @@
 //! |---|---|---|
 //! | Record | collection ID, `0xff`, random number (8) | a [`DiscardRecord`] |
 //! | Marker | [`CollectionId::discard_marker_key`] | empty |
+//!
+//! Deleting discarded rows does not change the header, so it triggers no watches. Discard records
+//! do not count as new data, so removals are accepted on a full disk.
 
 use bytes::Bytes;
 

@@ -16,6 +16,10 @@
 //! | After the first move | | also the frontier (8 + 13) and the number of pending moves (8) |
 //! | Entry in generation 0 | collection ID, `m`, digest (13) | sequence number (8), member length (4), member, value |
 //! | Later entry | collection ID, `o`, generation (8), digest (13) | the same |
+//!
+//! A digest collision fails the insert, and never overwrites another member. The move to a new
+//! generation cannot pass a value of more than 3 MiB, so scans of such a map pay for its recent
+//! removals.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 

@@ -1,4 +1,8 @@
 //! Validation of the writes in an atomic batch ([`Operation::WriteBatch`]).
+//!
+//! If any write is invalid or lacks a permission, nothing is written. If one write would need the
+//! read permission on its own, the batch needs it for all keys. The writes have no results of their
+//! own.
 
 use std::collections::BTreeSet;
 

@@ -11,6 +11,16 @@
 //!
 //! A claim is not a lock. Any attempt may repeat both steps, so a coordinator that fails between
 //! them leaves nothing to recover. See `docs/internals/raft.md`.
+//!
+//! A user's keys count separately from that user's sessions toward `--max-session-memory`, and the
+//! user who has the most loses the oldest. Each write of a batch takes about half the memory of a
+//! single write. If the limit holds only a few seconds of keys, even first attempts can be rejected
+//! as expired.
+//!
+//! A request whose key is in the future is neither stored nor queued, so it is applied once if it
+//! is resent later. After a restore of a backup that is dated in the future, all keys count as
+//! expired until that date. A key is lost with its write in a forced recovery, a rollback of all
+//! disks, or if its keyspace is dropped and created again.
 
 use std::num::NonZeroU64;
 use std::str::FromStr;

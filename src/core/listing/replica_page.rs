@@ -2,6 +2,8 @@
 //!
 //! A row is *dead* if it is a tombstone or has expired. A run omits only the dead rows that cannot
 //! merge into a live one. See `docs/internals/reads.md`.
+//!
+//! At the start of a page, the dead rows of all partitions count together toward a run.
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::{KeyRange, Page};

@@ -6,6 +6,10 @@
 //!
 //! A lag is found within one slow sync. [`disk_stall`](crate::load::disk_stall) needs seconds,
 //! but it does not depend on a comparison.
+//!
+//! While a replica's disk is slow, concurrent last-write-wins puts of one key take a second round
+//! trip. If the disk is slow only now and then, some record, counter and sibling writes wait for it
+//! at the start of each episode.
 
 use std::time::Duration;
 

@@ -4,6 +4,10 @@
 //! into tiers, and each kind of write is rejected before it can use the next tier. *Rewrites*,
 //! which move data or change its expiry, leave space for deletes. Deletes leave space for dropping
 //! a keyspace.
+//!
+//! Rows that are not flushed yet raise the thresholds for adding and rewriting data by three times
+//! their size. Writes resume once the free space on the disk and within those files together is as
+//! large as the reserve.
 
 /// The space that rewrites leave for deletes, in addition to half of the reserve. It allows for the
 /// flush of the last accepted rewrites taking more space than estimated.

@@ -8,6 +8,10 @@
 //!
 //! The detector counts samples instead of measuring durations. A process that is paused or starved
 //! of CPU takes no samples, so it does not mistake the pause for a disk stall.
+//!
+//! A stalled node transfers its leaderships within five seconds. Groups with a majority of stalled
+//! replicas keep their leaders. If all nodes are stalled, `/readyz` keeps returning 200, so that
+//! clients can still read.
 
 use std::time::Duration;
 

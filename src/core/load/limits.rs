@@ -3,6 +3,8 @@
 //! The system group stores the limits, and each node enforces the rates independently on the
 //! requests that it coordinates. A five-node cluster therefore allows five times the rate if clients
 //! spread their load evenly. The [quota](crate::load::quota) applies to the whole cluster.
+//!
+//! The bytes of a read are charged afterward, so a large value can overdraw the allowance.
 
 use serde::{Deserialize, Serialize};
 

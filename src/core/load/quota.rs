@@ -4,6 +4,13 @@
 //!
 //! *Usage* is the size of one copy of the live rows, with a fixed overhead for each row. It does not
 //! depend on the replication factor or the storage engine, and excludes tombstones.
+//!
+//! A one-shard keyspace can exceed its quota only by the writes in flight, and resumes at once. In
+//! a full quorum keyspace, any change, expiry or restart causes a scan (about 32 MiB/s, or 2 MiB/s
+//! after expiry alone), and writes resume once every running replica has scanned.
+//!
+//! A backup includes the quota, and a restore writes all of its data even beyond it. A worker that
+//! enqueues a job in a separate request is rejected like any producer.
 
 use serde::{Deserialize, Serialize};
 

@@ -6,6 +6,15 @@
 //! all partitions, so [`decide_sync`] decides on it for the node as a whole.
 //!
 //! The gate does not limit load. Full queues and exhausted memory are checked after it.
+//!
+//! An owner that may lack old rows still applies updates, but takes no missing row for a reaped
+//! one; rejecting them would make records unwritable while the reachable owners refill.
+//!
+//! On a full disk, a replica accepts only updates and rows that add no content, and stores a row
+//! that had expired by its fence like a delete.
+//!
+//! Local upkeep, such as reaping and size estimates, needs no permit, and neither does a backup's
+//! read of the journal.
 
 #[cfg(test)]
 mod tests;

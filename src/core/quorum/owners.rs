@@ -12,6 +12,12 @@
 //!
 //! The state machines therefore know nothing about regions. A primary that belongs to no quorum
 //! receives writes, but no request ever waits for it.
+//!
+//! Between quorums that do not overlap, a read can return a value under both of its versions, and
+//! another value in between. For a write at a local level this is rare, because its coordinator
+//! sends only the final version to other regions. Read repair or anti-entropy would have to copy
+//! the first version there. At `each_quorum`, a receipt's `required` is the sum of the regions'
+//! majorities.
 
 use std::ops::{BitAnd, BitOr};
 

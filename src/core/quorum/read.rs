@@ -24,6 +24,9 @@
 //! state machine keeps running until every contacted replica has replied or the deadline passes, so
 //! that replicas that reply late are repaired too.
 //!
+//! If a read still waits for a blocking repair 500 ms after the hedge delay, it contacts another
+//! replica too.
+//!
 //! # Partition transfers
 //!
 //! While the key's partition is being transferred, it has an old and a new set of owners, and only
@@ -46,6 +49,9 @@
 //! More replicas are contacted, even at level `one`, until a replica has that version or a newer
 //! one. If none does, the read fails with [`RequestError::ContextNotReached`] instead of returning
 //! an older record.
+//!
+//! At a local level, a read with a context queries only local owners. With another key's context, a
+//! read may wait for a version that never existed.
 //!
 //! # Selected fields
 //!

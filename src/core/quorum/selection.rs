@@ -22,6 +22,14 @@
 //! write goes to all replicas, so the penalty for writes ends without any client waiting for it. A
 //! replica with overdue reads is *probed* with single reads, which are hedged like any other. There
 //! is one probe for each [`MAX_PENALTY`] without a response, and then one for each halving.
+//!
+//! # Edge cases
+//!
+//! Until a slow replica recovers, a request waits for it only if the others cannot form the quorum,
+//! if it was sent before the fault was noticed, or if it is a probe. Only requests for keys reveal
+//! a frozen replica: on a node that serves nothing but listings, each page can wait 100 ms for it
+//! until it is disconnected. A last-write-wins put also waits for it if the put races with another
+//! write and the other replicas receive the two in different orders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

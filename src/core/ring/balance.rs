@@ -19,6 +19,8 @@
 //! A slot changes its node only if that improves the balance, so balanced lists are left unchanged.
 //! All arithmetic is on integers, because every node must compute the same result.
 //! `balance_tests.rs` has the measurements from which the tie-breaking rules were chosen.
+//!
+//! A node's share is exact to within one partition, unless zones or regions differ in size.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -2,6 +2,10 @@
 //!
 //! To print the measurements as a table, run `cargo test -p coterie-core ring::balance_tests --
 //! --ignored --nocapture`.
+//!
+//! With 256 partitions, N = 3 and up to 75 equal nodes in equal zones, the fullest node has at most
+//! 1.08 times the mean load. A join or a leave copies up to 1.18 times the node's share on average,
+//! and 2.08 times at worst.
 
 use super::tests::{build_layout, member, owner_changes, ring_of};
 use super::*;

@@ -2,6 +2,8 @@
 //!
 //! The level is replicated state, so it applies in log order. No command that follows a change can
 //! evade it, whichever leader has proposed that command. See `docs/internals/backups.md`.
+//!
+//! Garbage collection of elements pauses until the shard is opened, and while it is read-only.
 
 use crate::cluster::system::lifecycle::{Access, AccessSetting};
 use crate::codec::{codec_enum, codec_structs};

@@ -6,6 +6,13 @@
 //! Adjacent keys often have a similar age, so a sample may hold only recent keys. A key is therefore
 //! evicted only if it has been idle for at least half of the longest idle time in recent samples.
 //! That time decays with each sample, so eviction always makes progress.
+//!
+//! The leader remembers the reads of about 250,000 keys; a new leader knows only write times. Each
+//! shard evicts only its own keys, so uneven shards evict unevenly. A collection is evicted as a
+//! whole, and one above the quota displaces all other keys and then itself.
+//!
+//! A cache keeps no tombstones for incremental backups, so these usually copy it in full. Writes
+//! slow down if it replaces all its keys many times a minute.
 
 use std::cmp::Reverse;
 

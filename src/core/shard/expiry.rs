@@ -5,6 +5,10 @@
 //! the replica did not apply itself, such as those from a snapshot, are found by scanning the store
 //! (see [`ExpiryScanEvent`]). Scan results may be stale, so the command that deletes a value must
 //! check the value's expiry again.
+//!
+//! A node indexes about 100,000 expiry times, or fewer with a small `--memory`, and divides them
+//! among its shards. Hundreds of large values that expire together, or that one Redis command
+//! deletes or replaces, can delay writes in all keyspaces.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,10 @@
 //! The state machine evaluates them when it applies a command, against the value that all earlier
 //! commands left. Unlike a compare-and-set, they do not depend on a value that the client has read,
 //! so concurrent updates of one key do not invalidate each other and need no retries.
+//!
+//! If a single increment has both a condition and bounds, `condition_failed` reports the operation
+//! index 0 for the condition and 1 for the bounds. Record keyspaces reject bounds with
+//! `not_available`, because no replica knows the total.
 
 /// Parses an integer. Only the canonical form is accepted, so "+1" and "01" are not integers.
 pub(super) fn parse_integer(digits: &[u8]) -> Option<i64> {

@@ -11,6 +11,11 @@
 //! * A session cannot start more than [`MAX_START_LEAD_MS`] after the group's time.
 //! * Each user has a separate watermark.
 //! * A rejection includes a start time that the group accepts.
+//!
+//! A keyspace that replaces another in a restore does not get that one's sessions. Its watermarks
+//! are raised to the current time, and to at least two seconds after the last change in the backup
+//! or the replaced keyspace. The restore waits for those two seconds. If the backup is dated in the
+//! future, new sessions need the start time from the error.
 
 use std::collections::BTreeMap;
 

@@ -25,6 +25,13 @@
 //! With authentication enabled, sessions are scoped to a user, so another user who sends the same
 //! client ID cannot use up the session's sequence numbers. A reply is always cached with the
 //! fingerprint (a hash) of its request, and is never returned for a different request.
+//!
+//! A session keeps returned values up to the write limit of one transaction, for all its
+//! unacknowledged writes together.
+//!
+//! A user can continue a session with another token. If the user is dropped and created again,
+//! retries of its earlier writes are rejected. A shard that still knows a session rejects another
+//! start time with `session_reused`, but one that has forgotten it would apply a retry again.
 
 #[cfg(test)]
 mod tests;

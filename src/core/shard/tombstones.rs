@@ -9,6 +9,8 @@
 //! its store whenever it likes, and all replicas still apply commands identically. The leader
 //! raises the watermark with a command, when [`WatermarkScheduler`] says so.
 //!
+//! A group without new tombstones proposes nothing.
+//!
 //! See `docs/internals/tombstones.md`.
 
 use std::collections::{BTreeMap, VecDeque};

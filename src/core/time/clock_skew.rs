@@ -20,6 +20,14 @@
 //!
 //! The corrected time is a best effort: a node that knows fewer than two peers uses its own clock.
 //! Decisions that cannot be undone, such as expiring a lock, use [`ConfirmedTime`] instead.
+//!
+//! If a node's wall clock steps forward, only its peers' next readings show whether the new time is
+//! right. Until then, the node keeps values rather than expire them early. If all clocks step
+//! together, expired values are served for about one more second. If one steps alone, the TTLs that
+//! its node sets in the next three seconds can be longer by that step.
+//!
+//! A peer's last reading is kept for a day, so its clock counts as wrong until a corrected reading
+//! arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

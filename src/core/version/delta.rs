@@ -4,6 +4,11 @@
 //! that covers the clock from before an update therefore has the owner's previous row, and applying
 //! the delta equals merging the owner's new row. This is the causal delta-merging condition
 //! (Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018).
+//!
+//! A delta has its row's version, which fences and floors check, so a duplicate cannot recreate a
+//! reaped row. Hints store deltas too, and a rejected one is left to anti-entropy. A row that is
+//! smaller than its delta is sent in full. Replicas log the whole row, because logging only the
+//! delta would need a new WAL format.
 
 pub mod replication;
 

@@ -22,6 +22,12 @@
 //! version than that, the stored write and the new write are concurrent, and the one with the lower
 //! version is discarded. Conflicts cannot be detected for writes that do not include such a
 //! version.
+//!
+//! # Edge cases
+//!
+//! The memtable's floor and the engine's watermark use the value's timestamp, because they show
+//! that no stored copy has the same or a later version. The clock floor uses the timestamp of the
+//! expiry version.
 
 use std::cmp::Reverse;
 

@@ -5,6 +5,11 @@
 //! served in plaintext. It changes no durable state and returns no secrets. The generated join token
 //! authenticates the status and the claim, each with an HMAC-SHA256 that includes the caller's nonce.
 //! Neither can be decoded as the other, so their tags are not interchangeable.
+//!
+//! The status contains a new node's ID and vote, or a member's ID, cluster ID, client address and
+//! CA fingerprint. The join token itself is sent only over TLS. Someone who has the generated
+//! token, or responds at the addresses of two missing seeds, can cause a false `second_cluster`
+//! alert, but no outage.
 
 use std::net::SocketAddr;
 use std::time::Duration;

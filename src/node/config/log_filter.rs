@@ -1,4 +1,6 @@
 //! The value of the `log-level` setting, which has the same syntax in every source.
+//!
+//! A level on its own applies to Coterie's modules.
 
 use std::fmt;
 use std::str::FromStr;

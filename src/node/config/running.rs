@@ -3,6 +3,12 @@
 //! A new value is parsed like a command-line flag and validated together with all other settings.
 //! The change is kept only in memory, so it is lost on restart (see
 //! `docs/internals/membership.md`).
+//!
+//! TLS, key and audit log settings cannot be changed this way, because they restrict and record
+//! what an operator can do.
+//!
+//! Join tokens and the path of `otlp-endpoint` are shown as `(hidden)`. If the cluster's
+//! `partitions`, N, R or W differ from the node's flags, both are shown, with the source `cluster`.
 
 use std::collections::BTreeMap;
 

@@ -16,6 +16,13 @@
 //!
 //! The log contains no secrets: a [`Caller`](coterie_core::cluster::access::Caller) holds only the
 //! hash of its token, and stored values are never logged.
+//!
+//! A key is cut after 2,048 bytes, and no line exceeds 64 KiB.
+//!
+//! An RPC that the user may not call has no `request`, because it is rejected before its message is
+//! read. A malformed request is logged with the known fields, as `unparsed` if its operation is
+//! unknown; a write that cannot be parsed counts as a read too, and an undecodable gRPC message is
+//! logged if any keyspace is audited. A file that the node creates is readable only by its owner.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,7 @@
 //! Finds the most frequently requested keys by sampling client requests.
+//!
+//! The status lists up to ten keys from the last complete ten-second window. With one request in 64
+//! sampled, a key appears from about 25 requests per second.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -9,6 +9,10 @@
 //! request sends a message, and ends the span when the reply arrives. Just before each such
 //! message, the tracer sends a [`Message::Trace`] that passes the trace context to the peer. The
 //! peer's tracer then records the server-side span.
+//!
+//! Calls in a `Kv/Pipeline` stream use the stream's `traceparent`, and each item or chunk of a
+//! batch is a separate request. Redis clients and the Rust client send none. Watch events, Raft
+//! replication, and a leader that is reached through a third node produce no spans.
 
 mod collector;
 pub(crate) mod export;

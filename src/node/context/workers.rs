@@ -8,6 +8,10 @@
 //! its own future, and change stored rows only through commits and proposals.
 //!
 //! Supervision costs one clock reading for each poll, and needs no task or timer of its own.
+//!
+//! A worker counts as stalled if one of its disk operations does not return, or if it stops
+//! running. One that keeps retrying, or waits for another node or worker, may not be reported, and
+//! neither is a scheduled backup that hangs.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;

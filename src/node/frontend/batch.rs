@@ -5,6 +5,10 @@
 //! and supplies a [`BatchEncoder`] for their results.
 //!
 //! Gets, puts and deletes run in [chunks](coterie_core::kv::chunk) where they can.
+//!
+//! A read for which the node has no memory fails individually with `overloaded`, as does an append
+//! while too many large values are being rewritten. The writes of a batch share one pacing wait of
+//! half of the timeout, so the last ones may fail while the first succeed.
 
 mod schedule;
 

@@ -6,6 +6,10 @@
 //!
 //! A new keyspace has no ages until its first rounds. No write is older than the time for which the
 //! owners have known the keyspace, so that time is used instead.
+//!
+//! The lag refers to the time at which an owner stored a write, not to its timestamp. An age is the
+//! greater of those on the monotonic and the wall clock. The lag is unknown if an owner's ring
+//! differs by a move from that of the collecting node; a rising floor does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

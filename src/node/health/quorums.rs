@@ -10,6 +10,9 @@
 //!
 //! Clients cannot use a hidden keyspace, so it has no effect on availability. It may hold the only
 //! copy of some data, so it does count toward the failures that the cluster tolerates.
+//!
+//! A salvaged node's intact partitions count for `status` and the data loss check, but the stop
+//! check does not rely on that node until it is repaired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

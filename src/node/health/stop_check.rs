@@ -1,4 +1,7 @@
 //! Decides whether a node can be stopped without making any keyspace unavailable.
+//!
+//! Replicas that lag or receive a snapshot do not count, and neither do nodes that are drained, are
+//! not ready, or cannot reach each other. `coterie node resume` withdraws an announced stop.
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};

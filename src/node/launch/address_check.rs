@@ -4,6 +4,10 @@
 //! working connections to some members, register, and receive partitions that the other members
 //! cannot access. So before a node gossips or registers an address, it requests that the members
 //! dial back to it. One member is not enough, because it may share the node's machine.
+//!
+//! About 16 members are requested to dial back. A new node waits while any dial-back fails. A
+//! member waits while all of them fail, or while any fails if its address is on loopback. It skips
+//! the check if its address is unchanged. Members that do not respond are not checked.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

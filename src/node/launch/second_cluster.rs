@@ -5,6 +5,15 @@
 //! that receives it [leaves the election](coterie_core::cluster::bootstrap). A node that already
 //! belongs to another cluster reports the conflict, and so does the sender. Both keep serving: only an
 //! operator can decide which data to keep, and the evidence is not always authenticated.
+//!
+//! A secure new cluster reports the old one only if the old members have its generated join token
+//! or a certificate from its CA. The report ends within a minute after its cause.
+//!
+//! A new node leaves the election only if all of its seeds are in a claim, because addresses are
+//! reused. A node with a certificate ignores claims without a trusted certificate or the generated
+//! token. A node that has no certificate yet, or has just created its own CA, accepts any claim,
+//! because a survivor may have neither. A member whose seeds were all removed keeps sending them
+//! claims until its `--seeds` are corrected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

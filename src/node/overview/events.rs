@@ -3,6 +3,10 @@
 //! Each node keeps its own [`EventLog`] in memory. Most entries come from an [`EventDetector`],
 //! which compares consecutive samples of the node's view of the cluster. Several nodes usually
 //! observe the same event, so [`merge_events`] combines their logs into one history.
+//!
+//! The history includes the latest range delete that each node coordinated in each keyspace,
+//! without its bounds. `FLUSHDB` and `FLUSHALL` count, except in a transaction or script. A
+//! condition that lasts less than two seconds may not appear.
 
 #[cfg(test)]
 mod tests;

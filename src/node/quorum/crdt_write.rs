@@ -17,6 +17,11 @@
 //! value would appear twice. Owners are therefore tried in the order of their write latency, which
 //! puts one with overdue requests behind the others. Drained nodes are tried last, since they are
 //! about to stop and may not respond.
+//!
+//! A put of a sibling does not read the key, so its reply describes one owner's copy. If a write
+//! that reads the key has a context, the read must find the writes in that context. In siblings and
+//! record keyspaces, a receipt's `version` identifies the state of the whole key, and is the HTTP
+//! `ETag`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

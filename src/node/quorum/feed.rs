@@ -2,6 +2,13 @@
 //!
 //! A node responds to a poll with the current rows of the keys in its
 //! [journal](crate::replica::journal). It keeps no state for a watch between requests.
+//!
+//! If a logged row was reaped, its entry is returned as a delete with the logged version, unless
+//! the watch's mark has passed it.
+//!
+//! A node returns no rows until it knows floors at or above the marks, but reports a gap
+//! immediately. A watch with `since` searches the journal by commit time, less the maximum clock
+//! offset.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

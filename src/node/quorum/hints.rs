@@ -5,6 +5,12 @@
 //! module performs the I/O. It runs one delivery state machine per hint queue, all on one
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
+//!
+//! A coordinator outside the regions of a keyspace stores no hints for it, and neither does one
+//! that knows the keyspace to be read-only or sealed. If the node's region was taken out of the
+//! keyspace, it redirects a hint to the reachable owners from memory, keeps the original until they
+//! have replied, and leaves the other owners to anti-entropy. A fallback hint stays one even if W
+//! primaries also stored the write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

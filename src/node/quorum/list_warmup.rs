@@ -1,5 +1,8 @@
 //! Fills the store's caches for listings in the background: the runs of new tombstones, and the
 //! parts of the key index that listings have missed.
+//!
+//! Extending the key index evicts the keyspaces that were not listed for a minute. Those that were
+//! never listed may fill only half of the index.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,6 +21,10 @@
 //!
 //! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
 //! [`crate::shard::tombstone_sweep`] deletes their tombstones.
+//!
+//! All keyspaces share a partition's floor, so a new keyspace can give a node partitions with
+//! floors that it never agreed to. The rollback check therefore ignores the floors that were
+//! committed before a keyspace was created, and the node raises its fence to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,10 @@
 //! Coordinates quorum writes: assigns a version, sends the row to all replicas, responds after W
 //! acknowledgments, and stores hints for replicas that miss the write.
+//!
+//! A write stays pending until all replicas have replied, but after the response it does not count
+//! against `--max-requests-in-flight`. Beyond four times that limit, the oldest stop waiting early,
+//! so that one slow replica cannot exhaust the node's memory. After an attempt that failed because
+//! the ring changed, and that some replica may have stored, the version stays the same.
 
 mod chunks;
 mod fan_out;

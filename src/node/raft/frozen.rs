@@ -4,6 +4,8 @@
 //! [`coterie_core::raft::Raft::freeze`]). It is replaced only once its group has continued without
 //! it: either a leader contacts the replica that the system group has assigned in its place, or a
 //! forced recovery starts from it.
+//!
+//! A frozen replica's successor inherits the applied state, and catches up as a learner.
 
 use std::sync::Arc;
 

@@ -8,6 +8,8 @@
 //! and from replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer
 //! from moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
+//!
+//! An outage that ends soon after an election can be missed by flap damping.
 
 pub(crate) mod campaigns;
 pub(crate) mod disk_lag;

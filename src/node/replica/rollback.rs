@@ -4,6 +4,10 @@
 //! * A node for which the operator *declares* one (`--rolled-back`) rejoins like a node that has
 //!   lost its data, but keeps its rows and Raft logs, because they may be the only copy.
 //!
+//! The evidence of a rollback is stored in `identity.json`, and only a declaration clears it. Peers
+//! store the WAL position that a node reports, and return it when the node connects, which is
+//! normally before it can vote.
+//!
 //! See [`coterie_core::cluster::rollback`] and `docs/internals/rollbacks.md`.
 
 use std::collections::BTreeMap;

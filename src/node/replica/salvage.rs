@@ -9,6 +9,15 @@
 //! against its digest, and those of a quorum keyspace [against another
 //! owner](crate::quorum::old_rows). The loss is always recorded in the identity before its evidence
 //! is removed. See `docs/internals/disk-faults.md`.
+//!
+//! The unit of loss is a WAL commit, a page of about 16 rows in sled, or a block of about 4 KiB in
+//! the LSM engine, where one sector can hold several compressed blocks. Rarely, a root page of sled
+//! costs the node's copy of a keyspace. Until an LSM engine of 0.1.0-rc.1 is converted, an outdated
+//! manifest costs the node its newer tables.
+//!
+//! If the salvage of an engine fails at startup, the node deletes the log archive and the spare
+//! hints, and tries again. Other LSM trees are left to the scrub, unless several are corrupt, an
+//! earlier quarantine exists, or the engine watermark is lost.
 
 use std::collections::BTreeSet;
 use std::error::Error;

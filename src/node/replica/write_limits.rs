@@ -1,5 +1,7 @@
 //! Slows writers down on a nearly full disk, so that no write is rejected for lack of space that a
 //! flush or a compaction is about to free.
+//!
+//! A node that was full accepts writes again only when the pressure from its disk is 0.
 
 use coterie_core::load::admission::Utilization;
 use coterie_core::load::disk_space::FLUSH_SPACE_FACTOR;

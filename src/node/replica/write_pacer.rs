@@ -2,6 +2,9 @@
 //! until their replicas have capacity.
 //!
 //! While no node is under pressure, the pacer sets no timers and sends no messages.
+//!
+//! While a replica rejects quorum writes, and for five seconds afterward, coordinators may have to
+//! fetch a key's version before each write, which lowers their throughput.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,6 +5,10 @@
 //! rejects all requests until it has caught up with the system group or ten seconds have passed,
 //! whichever comes first. In the second case, users get only monitoring until the node has compared
 //! its permissions with those of another member.
+//!
+//! A change of users, roles or tokens waits up to three seconds for each reachable node to confirm
+//! it. A node whose disk is full cannot store a change, so it polls the others several times per
+//! second, and stops serving once its permissions are outdated.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

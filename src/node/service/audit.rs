@@ -1,4 +1,13 @@
 //! Audit events for data requests and rejected connections.
+//!
+//! In a strong keyspace, each Redis command of a pipeline or transaction has its own outcome, and a
+//! blocking command is `done` for each wait.
+//!
+//! Without a reply from the leader, the declared keys are logged with the error or `unknown`; the
+//! node waits for a cancelled `EVAL` or `SORT`, so that a client cannot cause this by
+//! disconnecting. In a quorum keyspace or across shards, a command is logged as the requests that
+//! it makes. Unauthenticated Redis commands are logged as `redis`, and denied channels as `publish`
+//! or `subscribe`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

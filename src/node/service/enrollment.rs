@@ -12,6 +12,11 @@
 //! * Each member gossips which CA keys it can read, so that health checks count the actual copies.
 //! * A member without the CA key forwards a new node's request to the other members.
 //! * The leader of the system group rotates the CA when an operator requests it.
+//!
+//! A node that starts at a new address renews once all members are up. While only one of several
+//! members has the CA key, the status and the stop check count its loss as an outage of `system`; a
+//! member that leaves waits until another has the key, and removing the last holder needs
+//! `--force`. A rotation needs the old key, which cross-signs the new CA.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,6 +3,11 @@
 //! In a quorum keyspace, the partitions of the range are read together from a quorum of their
 //! replicas. In a strong keyspace, each shard of the range is read from its Raft group, and the
 //! shards' rows are merged here.
+//!
+//! A page of a range over all partitions of a quorum keyspace costs one request per node, and one
+//! lookup in memory per partition on each of R replicas. In a strong keyspace, it costs one read
+//! per shard. Counts and keys-only listings read no values as far as the keys fit in the key index.
+//! In a siblings or record keyspace, only counts avoid them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -4,6 +4,11 @@
 //! batch atomically. For any other range, the request lists one page of keys and deletes them, with
 //! as few writes as their placement allows. The client then continues from the returned cursor, so
 //! the node keeps no state between requests.
+//!
+//! The audit log records the start and end of the range for each request. A dry run is authorized
+//! and audited as a listing, and does not check whether an `atomic` delete would fit in one batch.
+//!
+//! `FLUSHDB` starts each shard with a large batch, which usually empties it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

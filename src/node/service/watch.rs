@@ -7,6 +7,10 @@
 //! * `confirmation`: the reads that back progress messages.
 //! * `memory`: bounds the pages that are cached or being read.
 //! * `send_gate`: bounds the events that clients have not read.
+//!
+//! Over HTTP, JSON escaping can make a value six times as large, so a line of any size is sent
+//! while half of `--max-pending-bytes` is free. An HTTP/2 connection allows 1,024 streams more than
+//! `--max-watches` was at startup.
 
 mod confirmation;
 mod hub;

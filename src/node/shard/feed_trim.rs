@@ -10,6 +10,10 @@
 //!
 //! The change feeds of quorum keyspaces are in the journal. All feeds share the space of a full disk,
 //! so each pass also runs the [`JournalTrimmer`].
+//!
+//! Rows beyond the retention remain until their memtable is flushed, so a watch can sometimes
+//! resume beyond it. An append records the whole new value, and a feed roughly doubles a strong
+//! keyspace's disk writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

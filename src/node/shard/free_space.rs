@@ -5,6 +5,13 @@
 //! entry later, because that would block the subsequent entries that free space. Commands are
 //! checked in this module. A procedure call is checked after it has produced its writes. See
 //! `docs/internals/overload.md`.
+//!
+//! A procedure is judged by the rows that it wrote, so a Redis `SET` that shortens a value succeeds
+//! on a full disk, although the same `put` is rejected.
+//!
+//! A full follower keeps storing entries in its reserve. Once half of that is used, it falls
+//! behind, and catches up when it has space again. A full leader rejects writes that add data until
+//! it has transferred its leadership.
 
 use std::collections::BTreeSet;
 

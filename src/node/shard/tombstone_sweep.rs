@@ -6,6 +6,9 @@
 //!
 //! The watermark is read from the store, not from the running replica. It is therefore durable, and
 //! every entry that is applied again after a crash follows the entry that set it.
+//!
+//! The tombstones of client sessions are never read, so they are deleted without a wait. The sweep
+//! uses no watermark while a snapshot's install marker is set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

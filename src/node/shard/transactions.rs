@@ -3,6 +3,12 @@
 //!
 //! [`coterie_core::shard::cross_shard`] describes the protocol. The coordinator stores nothing.
 //! Whatever it leaves unfinished is completed by [`super::transaction_recovery`].
+//!
+//! If conditions in several shards do not hold, the error may name any of them.
+//!
+//! Every operation reads the stored value of its key, even a check, put or delete, and each key
+//! counts once toward the read limit. Toward the write limit, each key counts once with its final
+//! value and the elements of its set updates, and a deleted value does not count.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

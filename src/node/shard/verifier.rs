@@ -12,6 +12,19 @@
 //! * A leader is also scanned after a corrupt replica has requested a snapshot from it.
 //!
 //! Every node judges and rebuilds only its own replicas, so there is no coordinator.
+//!
+//! A follower postpones its rebuild, for at most an hour, while another voter is installing a
+//! snapshot, or has a lower replica ID and is corrupt or unverified. Until then, it redirects reads
+//! to the leader.
+//!
+//! A corrupt leader rejects backups, and sends snapshots only to learners, which have no rows to
+//! lose and fail their first scan. A leader that cannot apply an entry because a row is unreadable
+//! transfers its leadership at once, even to an unverified voter.
+//!
+//! A replica whose sessions are unreadable at startup cannot load its state machine, so it accepts
+//! a snapshot from any leader that is not known to be corrupt. A replica whose applied state
+//! precedes the start of its log has lost that row, and starts as corrupt, with its log and its
+//! vote.
 
 mod findings;
 mod runs;

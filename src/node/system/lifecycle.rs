@@ -10,6 +10,9 @@
 //! * **A dropped keyspace** loses its Raft logs first, on all drivers. Only then does the driver of
 //!   the system group delete the keyspace from the store, so no running replica ever sees its rows
 //!   disappear. A keyspace that is still in the store after a restart is deleted again.
+//!
+//! A new group elects its preferred leader after a few round trips, or after one election timeout
+//! with `--lease-reads`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

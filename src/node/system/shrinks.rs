@@ -3,6 +3,9 @@
 //! When N is lowered, the remaining replicas repeat their scan. The leader's verifier collects the
 //! results and approves the membership change. Otherwise the change could delete the only copies of
 //! rows that the remaining replicas have lost.
+//!
+//! The leader does not wait if no departing voter is intact or unverified, or if the change also
+//! adds a voter.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! The commands for strings that hold a [HyperLogLog sketch](crate::hyperloglog).
+//!
+//! `PFCOUNT` does not cache its result in the value, so it needs only the `read` permission. A
+//! value grows to 12 KiB at about 1,700 elements.
 
 use coterie_core::cluster::access::Permission;
 use coterie_core::collection::store::rows::Value;

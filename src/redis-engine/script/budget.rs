@@ -9,6 +9,10 @@
 //!
 //! Exceeding a limit [aborts](abort) the script. The interpreter then raises an error at every
 //! instruction, so the script cannot continue even if it catches the error.
+//!
+//! With a heap above 16 MiB, every instruction reads the coarse clock, which makes tight loops a
+//! few times slower. The limit is in CPU time, so on a busy machine a script holds its shard for
+//! longer.
 
 use std::cell::{OnceCell, RefCell};
 use std::ffi::{c_int, c_void};

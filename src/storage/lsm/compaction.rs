@@ -11,6 +11,9 @@
 //!   *reclaimed*: all its levels are merged into the last one.
 //!
 //! Merges follow the node's throttle, unless space or level 0 runs short.
+//!
+//! While compactions lack space, each flush adds a run to level 0. At 128 runs, the node stops
+//! reaping tombstones and trimming change feeds. At 254, flushes and drops wait for free space.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

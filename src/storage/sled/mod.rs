@@ -25,6 +25,14 @@
 //!
 //! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
 //! after later checkpoints.
+//!
+//! sled is flushed only at checkpoints, and never with `flush_async` (sled issue 1308). Issues 1351
+//! and 1452 of sled describe the problems of its flush. Unfinished snapshots are removed before
+//! sled opens, because it would report them as corruption. sled writes about eight bytes for each
+//! byte of a small row.
+//!
+//! Purging a keyspace first grows the file, by up to about 40 MiB. After most rows have been
+//! deleted, flushes can take several times as much CPU until the file is compacted.
 
 mod catalog;
 mod catalog_lock;

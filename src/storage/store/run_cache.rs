@@ -7,6 +7,10 @@
 //! the registered scans *after* its rows are visible. A scan that ends in between stays registered
 //! until then. Every write is therefore either seen by a scan, or split off from the scan's runs.
 //! The mutex is held neither while rows are inserted nor while they are read.
+//!
+//! A run has at least 32 dead rows. A listing reads a run once after its keys have expired, and
+//! again after a restart or an eviction. Expired siblings and records whose content and TTL come
+//! from different writes are not skipped.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;

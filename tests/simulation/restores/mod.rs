@@ -2,6 +2,8 @@
 //!
 //! A run has a few rounds. In each, the operator takes a backup or issues one command, and the faults
 //! are planned around that moment. [`swaps_match_their_commands`] then checks the round's replies.
+//!
+//! `--force` is used only where the skipped node cannot form a quorum.
 
 mod clients;
 mod operator;

@@ -2,6 +2,22 @@
 
 `src/client/failover.rs` describes the algorithm. This module performs no I/O, reads no
 clock, and is not thread-safe. All times are in seconds.
+
+The Python client differs from the Rust client in these ways. A call has one attempt in flight at a
+time, so a hedge cancels the first attempt, and a write waits at least 200 ms before it moves. After
+two attempts, a call moves only from a node that has sent no response, not even to a probe, for a
+second. A write that cannot be retried counts as overdue only once, when it ends.
+
+Listings, lookups and requests above 16 KiB are never overdue. While such a request waits and is
+retryable, its node is probed after each 100 ms of silence; if the node does not respond within the
+lowest threshold, but at least 250 ms, it is suspended and the request moves, at most twice. This
+does not apply to watches.
+
+An attempt with a request above 16 KiB gets the whole timeout, and any other retryable attempt half
+of it. Probes and small retryable writes use a second connection, and watches a third. The
+synchronous client cancels such a write by closing its connection, and retries the other writes on
+it. `idempotent` covers every write to a quorum keyspace that has no increment, including batches.
+The connection to an address that a member advertises is never replaced.
 """
 
 import math

@@ -3,6 +3,9 @@
 //! `object_store` does not read AWS profile files or `AWS_CA_BUNDLE`, so this module resolves the
 //! standard settings and passes them to its builder. The builder uses the instance's role whenever it
 //! has no complete identity, so an identity that is incomplete or unsupported is rejected here.
+//!
+//! Without an access key, the identity is a web identity (`AWS_ROLE_ARN`,
+//! `AWS_WEB_IDENTITY_TOKEN_FILE`), or else the role of the ECS task, EKS pod or EC2 instance.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -4,6 +4,9 @@
 //! A token is a fixed prefix followed by the URL-safe base64 encoding of the CA fingerprint, the
 //! secret, the member addresses and a CRC-32C checksum. A token that is generated before its cluster
 //! exists has only the secret and the checksum.
+//!
+//! A generated token admits up to 1,000 nodes, provided that one of their seeds was started with
+//! it. It is listed as a token of `admin`, and the CA key cannot be derived from it.
 
 use std::fmt;
 use std::net::SocketAddr;

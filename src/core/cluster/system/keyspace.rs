@@ -1,4 +1,13 @@
 //! Keyspace metadata (name, mode and replication settings) and its validation.
+//!
+//! During a change of N in a quorum keyspace, a partition that has not finished moving serves reads
+//! from the old replicas with the old R, needs both the old and the new W for writes, treats a
+//! request for more than the old N as one for all replicas, and ignores a change of R or W.
+//!
+//! After W is raised, transfers, refills and the data loss check use the earlier default until the
+//! reap floor has advanced, which never happens with `--reap-after 0s`. A region with fewer nodes
+//! than replicas stores one per node. A node that does not know a keyspace queries the system
+//! group; after a drop, a lagging node may resolve the old name for a few milliseconds.
 
 use std::time::Duration;
 

@@ -21,6 +21,11 @@
 //! * Until a handover is complete, the former owners keep their rows and cannot retire, and the
 //!   partition's reap floor does not rise. Their rows can therefore neither be lost nor undo a
 //!   delete.
+//!
+//! # Edge cases
+//!
+//! A bypass lasts until the region returns, so that a node that joins after a forced removal does
+//! not stall.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

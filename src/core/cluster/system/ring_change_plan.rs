@@ -1,4 +1,13 @@
 //! Previews the partition moves and the risk of data loss that a ring change would cause.
+//!
+//! The data loss check assumes that each write is on as many replicas as the keyspace's default W
+//! or write level requires. Earlier defaults count until the partition's reap floor has advanced
+//! past the change, which is never with `--reap-after 0s`.
+//!
+//! After a change of N, a partition is checked with the old N and W until it has moved. The check
+//! does not cover writes whose coordinator had not yet learned about a new default. A node that has
+//! salvaged corrupt files counts as gone only in the affected partitions, which are all of them
+//! after a corrupt WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -18,6 +18,12 @@
 //! up as a learner. A voter should count as down only after a long delay, because a voter that is
 //! down gets replaced. When the replaced node comes back, it takes over from another voter only if
 //! that improves the spread across regions or zones.
+//!
+//! # Edge cases
+//!
+//! Within seconds of a region's failure, its voters are replaced. With three regions, one of the
+//! other two then has a majority of the voters, so its loss stops administrative changes until it
+//! returns or the group is recovered.
 
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,18 @@
 //! An owner *covers* a partition if its log has everything that the mark does not. The mark rises
 //! to the floor of a covering owner once that owner's log has been delivered. The watch is lost if
 //! no owner covers a partition.
+//!
+//! A partition is stalled if at least half of its replicas do not respond, or only an unreachable
+//! one may have its changes; a token from another region can stall a watch in a region that is cut
+//! off, if tombstones were reaped just before. A node that also reaches fewer than half of its
+//! region, or half of it and less of the cluster, ends the watch with `not_serving`.
+//!
+//! A mark rises at most every 22.5 minutes by default, and does not rise while a replica is
+//! unreachable. A new watch waits up to 2 seconds for an unresponsive node (its snapshot 5 seconds
+//! for each), and can later deliver earlier changes from that node.
+//!
+//! Positions and horizons of removed nodes and earlier incarnations are dropped, so a token does
+//! not grow with the cluster's history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -22,6 +22,9 @@
 //! then on rejects every commit with a start time at or below the fence. Forgetting a decision
 //! raises the fence too. A transaction is therefore decided at most once, whatever the clocks show.
 //!
+//! For an append or a TTL change, a prepare stores only the suffix, because the locked value cannot
+//! change.
+//!
 //! See `docs/internals/transactions.md`.
 
 mod command;

@@ -1,5 +1,7 @@
 //! The built-in procedure behind the `ListElements`, `PutElements` and `AppendEntry` calls of the
 //! API, and the encoding of its requests and replies.
+//!
+//! If the collection is deleted or replaced between pages, the next page reports it as missing.
 
 use std::fmt;
 

@@ -3,6 +3,9 @@
 //! Each call sees the writes of the earlier calls in its turn. The entries are therefore valid only
 //! as a sequence that directly follows the state that the turn has read, which the
 //! [scheduler](crate::shard::procedure::scheduler) ensures.
+//!
+//! If a reply is too large to cache, a retry fails with an error that says that the call was
+//! applied.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,9 @@
 //! A context is encoded as the format version, the clock and the subtotals. Its text form appends a
 //! CRC32C, and uses base64url without padding (RFC 4648, section 5). The checksum also includes the
 //! keyspace ID and the key, so that a context that belongs to another key or keyspace is detected.
+//!
+//! Entries of a context's clock that the quorum does not know are ignored, and so are the subtotals
+//! of those writers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,6 +8,9 @@
 //! An excerpt has the version and the expiry of its row, but must never be merged or stored, because
 //! its clock covers the omitted entries. If it omits any, its version does not match its content, so
 //! it is not a [valid](crate::version::merging::is_valid_record) row.
+//!
+//! Creating an excerpt scans the row. An index in the row would avoid that scan, but would change
+//! the stored format and every row's version.
 
 use std::collections::BTreeSet;
 

@@ -13,6 +13,17 @@
 //! strategies and versions.
 //!
 //! None of this depends on the current time, so a row reads the same until it expires as a whole.
+//!
+//! A delete, removal or put that has seen only some siblings, or one of two concurrent creations,
+//! removes their TTL with them. Once the key has expired, this happens only for a delete or put
+//! whose owner has not received the rest, and for an update whose owner has also missed an
+//! extension. Expired data that is kept for late extensions counts toward the size limit of an
+//! atomic batch, but removed and expired fields do not count toward the limits of a record.
+//!
+//! A generation has *ended* if it has `Created`, `Expired`, and no entry with a later time. In a
+//! record, ended generations leave their lifetime, the rest is grouped again, and the last group is
+//! the key. An empty generation counts only if an update has seen it together with the key's
+//! content, or if it has `Expired` and was neither deleted nor extended.
 
 use std::collections::{BTreeMap, BTreeSet};
 

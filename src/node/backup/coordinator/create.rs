@@ -1,4 +1,7 @@
 //! Creates a backup or resumes one: writes its start file, its parts and finally its manifest.
+//!
+//! A part is written again in full if the history ID changes during the copy. All members must
+//! write the same format before a backup starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

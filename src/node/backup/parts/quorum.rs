@@ -3,6 +3,11 @@
 //! It is read one page at a time, each page from at least a read quorum. An incremental part reads
 //! only the keys that the owners have journaled since its base. For each key, the backup therefore
 //! contains the last write that was acknowledged before the backup started, or a newer write.
+//!
+//! The tombstone for a key with an entry but no row has the timestamp of the key's latest entry,
+//! but at most the floor, because a crash can leave an entry without its row, and that write may
+//! still arrive. If an owner fails during a full copy, the part continues with any read quorum and
+//! records no positions, so the next one is a full copy too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

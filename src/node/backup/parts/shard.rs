@@ -2,6 +2,10 @@
 //!
 //! A row that changes during the copy can appear more than once, and the last entry wins. The
 //! element rows of collections are in chunks of their own.
+//!
+//! A shard is copied in full if its loss ID differs from that of the base. A replica changes that
+//! ID when it accepts a loss, and stores it with its digest. A diverged replica may have written
+//! the base, so before it is rebuilt, it raises the watermark above all earlier backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! Request handlers never contact the collector. They only append spans to a bounded queue, and one
 //! task sends the queued spans in batches. It retries one batch at a time, a limited number of
 //! times. Spans that do not fit in the queue meanwhile are dropped and counted.
+//!
+//! The OpenTelemetry SDK is not used, because it would add seven crates, and reads clocks and
+//! random numbers that the simulation cannot replace.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;

@@ -2,6 +2,11 @@
 //!
 //! Each range uses the ring epoch in which it starts, so a comparison survives a rising reap floor.
 //! A row that was read before the floor rose carries the old epoch, and is rejected.
+//!
+//! A comparison of an uncovered partition copies rows only to this node, and is rate-limited unless
+//! a repair waits for it. `repair --full` and the scrub copy in both directions, and only the scrub
+//! is rate-limited. The scrub resumes after a restart, and skips an unreachable peer until its next
+//! pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

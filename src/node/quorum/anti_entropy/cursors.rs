@@ -1,5 +1,9 @@
 //! Loads and stores this node's [cursors](coterie_core::quorum::anti_entropy::cursor), and keeps
 //! them up to date with the ring and with the corrupt rows that the store has found.
+//!
+//! A new cursor reads a log of up to 1 MiB from its origin, which covers a new keyspace without a
+//! comparison. The cursors are stored before the node drops any rows, and the loss of a corrupt row
+//! is recorded before a flush replaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Copies the rows that anti-entropy has found to differ.
+//!
+//! A batch exceeds the window if its rows are much larger than the previous ones, and can then
+//! briefly fill the peer's send queue for client requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! A stamp is the version of a write. `docs/internals/writes.md` explains why the coordinator never
 //! changes it.
+//!
+//! Each coordinator computes the expiry, because a start time from the client would expire a value
+//! early after a slow upload.
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};

@@ -8,6 +8,9 @@
 //! The loop runs at two levels. [`RetryState::send`] uses it to deliver one message to the group's
 //! leader. A write, a transaction or a call to a procedure uses it to send further messages, for
 //! example after a conflict.
+//!
+//! A stale read goes to the nearest replica, and to the leader only if that replica cannot show
+//! that it is fresh enough.
 
 use std::time::Duration;
 

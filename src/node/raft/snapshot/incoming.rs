@@ -10,6 +10,14 @@
 //! 3.6.3). However, a later leader may bring the replica's log up to date before the snapshot is
 //! complete. The replica may then be the only one that can win an election. It therefore accepts
 //! leadership, and transfers the leadership as soon as another replica has caught up.
+//!
+//! A replica drops usable rows only for a snapshot from its current leader, and only if it has not
+//! committed the entry at which that leader's log starts. It rejects a snapshot that ends before
+//! its last applied entry.
+//!
+//! A leader does not slow its clients down for a replica that receives a snapshot. If rows change
+//! faster than the replica receives them, and exceed 2 to 16 MiB (depending on `--memory`), the
+//! snapshot may not end. A small update of a large value counts as the whole value.
 
 use coterie_core::message::{SnapshotChunk, SnapshotRejection};
 use coterie_core::plant;

@@ -5,6 +5,13 @@
 //! runs before any row of the commit is visible, and after all earlier commits are, so each write is
 //! compared with exactly the state that results from the preceding writes. A stored row that cannot
 //! be read counts as absent.
+//!
+//! Any unseen version counts as a conflict, even a delete or a value that has since expired. A
+//! replica reports only its latest version. A version is counted once for each write that
+//! encounters it, so two concurrent writes that reach two replicas in different orders are both
+//! counted. The receipt lists only the versions that were known when the response was sent; later
+//! ones are only counted in the metric and in `coterie status -v`. Hints, repairs and copied rows
+//! carry no context, and a fallback does not look up the key.
 
 use std::collections::BTreeMap;
 

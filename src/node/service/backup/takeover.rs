@@ -3,6 +3,14 @@
 //! See `docs/internals/backups.md`.
 //!
 //! Restores, changes of the shard count and `undrop --replace` all run here.
+//!
+//! The timestamp of a fill is above the clocks that confirmed the access level, and expiry is
+//! evaluated at it. All reachable members advance their clocks before the seal. `undrop --replace`
+//! only seals, opens and swaps.
+//!
+//! In a quorum keyspace, a key that was written during `--replace` gets a version that is older
+//! than that write. `--missing` does not restore a key that exists when the fill starts and expires
+//! during it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

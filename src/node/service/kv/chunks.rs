@@ -1,4 +1,6 @@
 //! Groups independent requests into [chunks](coterie_core::kv::chunk), and serves a chunk.
+//!
+//! A chunk passes admission once, but metrics and the audit log record each item.
 
 use std::collections::BTreeMap;
 

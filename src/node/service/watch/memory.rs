@@ -3,6 +3,10 @@
 //! A consumer can stall at any await point of its watch, so a watch never owns a page or a
 //! reservation there. Reads run in their own tasks, and leave their pages in a cache that evicts the
 //! oldest page. A watch whose page was evicted reads it again.
+//!
+//! Cached pages may use half of `--max-pending-bytes` (12 to 64 MiB), reads as much as that setting
+//! (40 to 256 MiB), and recently delivered versions half of it. A poller's page in flight is not
+//! reserved, because the long polls of a few idle shards would hold all the memory for reads.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -9,6 +9,11 @@
 //! because only the node can check that the watch's position is still in its log.
 //!
 //! Before each progress message, the watch checks which of those nodes respond.
+//!
+//! If a token does not fit the settings or the last restore that this node knows, the watch is lost
+//! only once the system group confirms that state. A node that misses a page of the snapshot loses
+//! its position, so its log is read from the start. An isolated node cannot tell that it is the
+//! last survivor, so it then serves no watch either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};

@@ -2,6 +2,9 @@
 //!
 //! A watch that is paused holds no changes, and continues from its position. It does not time out,
 //! because the port closes the connections that stay stalled while their budget is scarce.
+//!
+//! Unread events may use three quarters of the user's share of their pool, and one connection a
+//! fifth of that. A connection may always have 16 KiB of unread events.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,8 @@
 //! the watch's start position, because the watch delivers every later change afterward. A client
 //! thus receives no version of a key twice or out of order, and the replicas need not keep old
 //! versions.
+//!
+//! The watch history or the change feed must retain the changes for as long as the snapshot takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

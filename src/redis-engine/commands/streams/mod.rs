@@ -1,4 +1,11 @@
 //! The stream commands. Their replies are those of Redis 7.2.
+//!
+//! `XREAD` accepts the ID `+`, and a reader that waits for `$` misses no entry when the leader
+//! changes. Trimming, `XGROUP DESTROY` and `XGROUP DELCONSUMER` work at any size.
+//!
+//! On a full disk or at a quota, deliveries and claims are accepted as long as moves are, and
+//! `XACK`, `XDEL` and `XTRIM` as long as deletes are. `XINFO STREAM` derives its `radix-tree`
+//! fields from the length.
 
 mod entries;
 mod groups;

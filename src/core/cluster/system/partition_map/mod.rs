@@ -39,6 +39,12 @@
 //! * Each keyspace has exactly one replication factor (N, or replicas per region) in a given
 //!   layout. When it changes, all partitions move to a new layout, even if the new layout has the same members.
 //! * The epoch increases with every phase transition, and a partition's fences never decrease.
+//!
+//! # Edge cases
+//!
+//! The rules for moves also hold within each region. All owners of a region copy if their number
+//! falls, and all other owners if it falls to zero. Stale owners must not form a majority in a
+//! region whose owners change.
 
 #[cfg(test)]
 mod tests;
