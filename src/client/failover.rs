@@ -2,8 +2,8 @@
 //! replaced.
 //!
 //! Gossip needs seconds to declare a node down, so the client judges nodes by its own requests.
-//! These types do no I/O and read no clock. `docs/concepts/retries.md` describes the rules, which
-//! the Python client follows too.
+//! These types do no I/O and read no clock. `docs/concepts/retries.md` describes failover as users
+//! see it. `clients/python/src/coterie/_health.py` lists how the Python client differs.
 //!
 //! The overdue threshold applies to small reads and writes of single keys. A listing in a quorum
 //! keyspace, the client's lookups of members and keyspaces, and a request that a node forwards to a

@@ -1,7 +1,7 @@
 //! The summaries of the backups at a destination, and what they state about each other.
 //!
-//! A backup from the future does not suspend a schedule, displace newer backups, or serve as the
-//! base for quorum keyspaces.
+//! A backup that is dated in the future does not suspend a schedule, displace newer backups, or
+//! serve as the base for quorum keyspaces.
 
 use std::collections::BTreeMap;
 

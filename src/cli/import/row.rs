@@ -1,7 +1,7 @@
 //! A row to import, whichever format it was read from.
 //!
-//! A whole number may end in `.0`, and a `null` field counts as absent, because DuckDB and pandas
-//! write them that way.
+//! A whole number may end in `.0`, and a `null` field counts as absent, because `duckdb` and
+//! `pandas` write them that way.
 
 use std::collections::BTreeMap;
 

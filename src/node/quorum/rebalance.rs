@@ -13,10 +13,9 @@
 //! `max_request_timeout` (one minute) would make every leave slow, and waiting for only the default
 //! request timeout would break the few requests that take longer.
 //!
-//! A leaving node transfers its partitions and Raft replicas, delivers its hints, and then waits
-//! for requests that started before its peers learned that it is no longer needed. That wait takes
-//! at least `--drain-delay` and at most two minutes, during which the node closes its Redis
-//! connections.
+//! The node starts that wait once it has transferred its partitions and Raft replicas and delivered
+//! its hints. The wait takes at least `--drain-delay` and at most two minutes, during which the
+//! node closes its Redis connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

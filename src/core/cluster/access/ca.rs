@@ -20,8 +20,8 @@
 //! Invariants: members trust each other even if some have not applied the latest changes to the CA
 //! state. A client that misses a rotation can still connect for a week after that rotation.
 //!
-//! Until step 2 is complete, an attacker with both the old CA key and a member's `node.pem` can
-//! impersonate that member.
+//! Until step 2 of a rotation is complete, an attacker with both the old CA key and a member's
+//! `node.pem` can impersonate that member.
 //!
 //! Each rotation adds two certificates to the chain until a week passes without one: Java's default
 //! limit is exceeded after four rotations, and a saved login that has missed more than six must log
