@@ -3,8 +3,8 @@
 //! A stamp is the version of a write. `docs/internals/writes.md` explains why the coordinator never
 //! changes it.
 //!
-//! Each coordinator computes the expiry, because a start time from the client would expire a value
-//! early after a slow upload.
+//! Each coordinator computes the expiry of a write with a TTL, because a start time from the client
+//! would expire a value early after a slow upload.
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};
@@ -150,7 +150,7 @@ impl Coordinator {
         if timestamp.wall_ms() > newest_ms + MAX_LEAD_MS
             && self.ownership.replica.clock.is_too_far_ahead(timestamp)
         {
-            let problem = "it is too far ahead of this node's clock; check the clocks of all nodes";
+            let problem = "it is too far ahead of this node's clock";
             return Err(RequestError::InvalidStamp { problem });
         }
         Ok(())
