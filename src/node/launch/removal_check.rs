@@ -24,10 +24,6 @@
 //! A node that is connected to no member also checks whether its data directory predates all other
 //! members. It cannot rejoin then, because it accepts the system state only from members that it
 //! knows. A seed's claim is not proof, so the node stops serving only for as long as the claim holds.
-//!
-//! After 3 seconds without a leader of the system group, a returning node requests the member list
-//! from the members that it knows, and authenticates them by their recorded keys. If all of them
-//! were removed or have new keys, it must join again as a new node.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
