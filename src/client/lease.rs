@@ -297,7 +297,8 @@ impl LeaseState {
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
-            if keys.members.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
+            let writes_nothing = keys.members.is_empty() && !matches!(change, LeaseWrite::Put(..));
+            if writes_nothing && keys.unconfirmed.is_none() {
                 // A first put is unconditional, so it must not run after the revocation.
                 let is_revoked = matches!(change, LeaseWrite::Revocation);
                 let valid_until = if is_revoked { sent_at } else { Deadline::after(self.ttl).at };
@@ -309,6 +310,7 @@ impl LeaseState {
                 keys.expiry_for_put(change).filter(|_| !is_test && remaining > self.ttl / 2);
             let transaction = self.transaction(&keys, change, expiry, spare_keys);
             match transaction.timeout(remaining.min(WRITE_TIMEOUT)).await {
+                Ok(_) if writes_nothing => keys.unconfirmed = None,
                 Ok(result) => {
                     let reported = result.results.last().and_then(|last| last.expires_at_ms);
                     let receipt = Receipt { expires_at_ms: expiry.or(reported), ..result.receipt };
@@ -334,7 +336,11 @@ impl LeaseState {
                     // The next write then changes all versions, so this one cannot follow it.
                     keys.expires_at_ms = None;
                     if let LeaseWrite::Put(key, _) = change {
-                        keys.unconfirmed.get_or_insert_with(|| key.clone());
+                        let is_second = keys.unconfirmed.get_or_insert_with(|| key.clone()) != key;
+                        if is_second && keys.members.is_empty() {
+                            // No version of a member could reveal that this put was applied.
+                            self.valid_until.send_replace(now());
+                        }
                     }
                     return Err(error);
                 }

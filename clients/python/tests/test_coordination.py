@@ -248,16 +248,30 @@ def test_lease_leaves_an_identical_value_after_an_unknown_outcome(
     assert strong.exists("{unknown}own") is is_applied
 
 
+def test_second_unconfirmed_put_ends_an_empty_lease(proxy: Proxy, proxied: Client) -> None:
+    timeout = reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
+    expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
+    with proxied.keyspace("strong").lease("{twice}", ttl=10 * TIMEOUT) as lease:
+        for key, fault in [("{twice}a", timeout), ("{twice}b", lose_response)]:
+            assert lease.is_held
+            proxy.faults = [fault, expired]
+            with pytest.raises(CoterieError):
+                lease.put(key, "online")
+        assert not lease.is_held
+        assert not lease.release()
+
+
+@pytest.mark.parametrize("members", [0, 4])
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_unconfirmed_put_of_a_new_key_ends_the_lease_if_it_was_applied(
-    proxy: Proxy, proxied: Client, is_applied: bool
+    proxy: Proxy, proxied: Client, is_applied: bool, members: int
 ) -> None:
     timeout = reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
     expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
-    name = f"{{orphan-{is_applied}}}"
+    name = f"{{orphan-{is_applied}-{members}}}"
     with proxied.keyspace("strong").lease(name, ttl=10 * TIMEOUT) as lease:
-        # After these, a put does not renew the other keys.
-        for number in range(4):
+        # After four keys, a put does not renew the others.
+        for number in range(members):
             lease.put(f"{name}{number}", "online")
         proxy.faults = [lose_response if is_applied else timeout, expired]
         with pytest.raises(CoterieError):

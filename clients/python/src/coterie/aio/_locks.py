@@ -374,6 +374,10 @@ class Lease(Renewable):
                 except CoterieError as error:
                     is_unknown = error.outcome is Outcome.UNKNOWN
                     self._unconfirmed = unconfirmed or (key if is_unknown else None)
+                    if is_unknown and key != self._unconfirmed and not self._members:
+                        # No version of a member could reveal that this put was applied.
+                        self._valid_until = Deadline(0)
+                        self._ended.set()
                     raise
 
         await run_to_completion(write)
@@ -421,7 +425,11 @@ class Lease(Renewable):
             async with self._mutex:
                 if self._members:
                     await self._renew_all([])
-                elif self._valid_until.remaining():
+                    return
+                if self._unconfirmed:
+                    await self._transact(None, [])
+                    self._unconfirmed = None
+                if self._valid_until.remaining():
                     self._valid_until = self._start_ttl()
 
         # The deletion needs the version of this write.
@@ -430,7 +438,7 @@ class Lease(Renewable):
     async def _delete(self) -> bool:
         async with self._mutex:
             try:
-                if self._members:
+                if self._members or self._unconfirmed:
                     await self._transact(op.delete, [])
             except LockLostError:
                 return False
