@@ -85,6 +85,17 @@ fn csv_export_tells_a_missing_field_from_an_empty_one() {
 }
 
 #[test]
+fn value_in_a_row_that_is_marked_as_a_record_is_an_error() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    run_ok(node, "keyspace create records --merge record", "");
+    let csv = "coterie_key,coterie_type,coterie_value,a\nblank,record,typed,\n";
+    let (code, _, error) = run(node, "import -k records", csv);
+    assert!(code != 0 && error.contains("marked as a record, but has coterie_value"), "{error}");
+    assert_eq!(contents(node, "records"), Vec::<Value>::new());
+}
+
+#[test]
 fn json_output_has_large_counters_as_text() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];

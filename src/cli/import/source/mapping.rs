@@ -120,7 +120,13 @@ impl Mapping {
             remove_absent_fields(&mut members)?;
             let row_type = take_exported_type(&mut members)?;
             stores_fields |= row_type == Some(HASH_TYPE);
-            value = value.or(take_exported_value(&mut members)?.filter(|_| row_type.is_none()));
+            let mut exported = take_exported_value(&mut members)?;
+            if let Some(row_type) = row_type
+                && exported.take().is_some_and(|exported| !exported.is_empty())
+            {
+                bail!("the row is marked as a {row_type}, but has {VALUE_COLUMN}; keep only one");
+            }
+            value = value.or(exported);
         }
         let content = match value {
             Some(value) => Content::Value(value),
