@@ -22,6 +22,9 @@ use crate::quorum::key_request::KeyRequest;
 const OVERLOAD_BACKOFF: BackoffPolicy =
     BackoffPolicy::new(Duration::from_millis(5), Duration::from_millis(200));
 
+/// The number of partitions whose tombstones are sent again at the same time.
+const MAX_CONCURRENT_RESENDS: usize = 64;
+
 impl Coordinator {
     /// Deletes keys with one write. There must be at least one, and they must be sorted and in one
     /// partition. Each is paired with the version that a listing has just returned for it.
@@ -45,7 +48,7 @@ impl Coordinator {
     /// Returns false if it has had no effect, and the caller must delete each partition's keys.
     ///
     /// The previous chunk may have filled the replicas' memtables, so overloaded replicas are
-    /// retried for up to half of the timeout.
+    /// retried for up to half of the timeout, or for all of it once a replica may have the chunk.
     ///
     /// # Errors
     /// Fails only if the outcome is unknown.
@@ -76,9 +79,9 @@ impl Coordinator {
                 return Err(with_unknown_outcome(error, self.ownership.local_id));
             }
             let retry_at = env.now() + OVERLOAD_BACKOFF.jittered_delay(failures, env.random());
-            if !has_rejection(&error, ReplicaRejection::Overloaded)
-                || retry_at > key_request.started + timeout / 2
-            {
+            let retry_until =
+                if may_exist { key_request.deadline } else { key_request.started + timeout / 2 };
+            if !has_rejection(&error, ReplicaRejection::Overloaded) || retry_at > retry_until {
                 break;
             }
             failures += 1;
@@ -111,7 +114,11 @@ impl Coordinator {
                 self.replicate(&key_request, &mut rows, WriteOrigin::RangeDelete).await
             });
         }
-        join_all(resends).await.into_iter().try_for_each(|written| written.map(drop))
+        while !resends.is_empty() {
+            let group = resends.split_off(resends.len().saturating_sub(MAX_CONCURRENT_RESENDS));
+            join_all(group).await.into_iter().try_for_each(|written| written.map(drop))?;
+        }
+        Ok(())
     }
 
     fn build_tombstones(&self, keyspace: KeyspaceId, listed: &[(Key, Version)]) -> WriteRows {
