@@ -7,7 +7,7 @@
 //! * Another process has the same node ID, because the data directory was copied.
 //! * The node formed a single-node cluster by mistake: it was once started without seeds, or it is
 //!   a bootstrap node that lost its disk. Its seeds then belong to another cluster, or another
-//!   cluster has a member at its address.
+//!   cluster has a member at its address. This cannot be detected if each has its own CA.
 //!
 //! The check therefore uses the unary RPC that returns a node's cluster settings and member list
 //! (`ClusterInfo`). It queries the disconnected members, at most 16 per second, and every address at

@@ -57,6 +57,7 @@ impl AntiEntropyError {
 /// The row counts of a page of entries, or of a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct AntiEntropyStats {
+    /// Rows that differ. A repair counts a row once for each pair of replicas that finds it.
     pub(super) differing: u64,
     /// Rows that were copied to the peer.
     pub(super) sent: u64,
