@@ -97,6 +97,8 @@ with_defaults! {
         /// The key file for encrypting client data at rest. If `None`, the data is stored in
         /// plaintext.
         pub encryption_key_file: Option<PathBuf> = None,
+        /// Whether a new node without an encryption key may join members that encrypt their data.
+        pub allow_unencrypted: bool = false,
         /// The key file for encrypting backups. If `None`, backups are stored in plaintext.
         pub backup_key_file: Option<PathBuf> = None,
         /// The directories and bucket prefixes under which backups may be accessed. If empty, any
@@ -315,6 +317,12 @@ with_defaults! {
 }
 
 impl Config {
+    /// Returns whether this node, if it is new, must not join through a member that encrypts its
+    /// data.
+    pub(crate) fn requires_unencrypted_cluster(&self) -> bool {
+        self.encryption_key_file.is_none() && !self.allow_unencrypted
+    }
+
     /// Returns N, R and W for a new cluster. R and W default to a majority of N.
     pub(crate) fn initial_replication(&self) -> Replication {
         self.replication.for_new_keyspace(Replication::default())

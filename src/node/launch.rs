@@ -69,6 +69,7 @@ use crate::launch::seeds::{
 };
 use crate::launch::token_discovery::UnopenedNode;
 use crate::raft::open::{find_group_with_newer_command, load_system_state};
+use crate::replica::encryption::ENCRYPTION_KEY_REQUIRED;
 use crate::replica::local::{NodeResources, free_space_for_startup};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
@@ -439,6 +440,9 @@ async fn poll_seeds(node: &Node, claims: &ClaimInbox) -> Option<ClusterInfo> {
 
 /// Returns why this node cannot join the cluster that a seed has described, if it cannot.
 async fn find_reason_not_to_join(node: &Node, info: &ClusterInfo) -> Option<String> {
+    if info.encrypts_data && node.config.requires_unencrypted_cluster() {
+        return Some(ENCRYPTION_KEY_REQUIRED.to_owned());
+    }
     match address_check::check_new_node(node, info).await.err() {
         // This takes precedence. A node that advertises the address of a running member must not
         // advise the operator to remove that member.
@@ -633,7 +637,16 @@ impl ClusterInfoProvider for NodeIntroducer {
             });
         let cluster = system_state.map(|state| state.settings()).or(identity.cluster)?;
         let members = attached.members.member_set();
-        Some(ClusterInfo { responder, cluster, members, version, gossip_keys, has_ca_key })
+        let encrypts_data = node.config.encryption_key_file.is_some();
+        Some(ClusterInfo {
+            responder,
+            cluster,
+            members,
+            version,
+            gossip_keys,
+            has_ca_key,
+            encrypts_data,
+        })
     }
 
     fn seed_status(&self) -> Option<SeedStatus> {

@@ -215,7 +215,7 @@ async fn enroll_with_join_token(
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     let public_key = key.public_key_raw().to_vec().into();
     let secret = token.secret.to_vec().into();
-    let request = EnrollRequest { node_id: id, public_key, addresses: Vec::new(), secret };
+    let request = EnrollRequest { node_id: id, public_key, secret, ..EnrollRequest::default() };
     let mut peer = connect_as_peer(node.spec.client_address, ca, None).await;
     let reply = peer.enroll(request).await.map_err(|status| status.code())?;
     Ok(key.serialize_pem() + &reply.into_inner().certificate)
@@ -390,7 +390,7 @@ fn invalid_public_key_is_rejected_without_consuming_join_token() {
     let request = |public_key: &[u8]| {
         let public_key = public_key.to_vec().into();
         let secret = token.secret.to_vec().into();
-        let request = EnrollRequest { node_id: 7, public_key, addresses: Vec::new(), secret };
+        let request = EnrollRequest { node_id: 7, public_key, secret, ..EnrollRequest::default() };
         grpc("coterie.cluster.v1.Peer/Enroll", &request, "")
     };
     let valid_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");

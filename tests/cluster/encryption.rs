@@ -96,6 +96,69 @@ fn copy_of_encrypted_data_directory_grants_no_access() {
     }
 }
 
+#[test]
+fn node_without_key_joins_encrypted_cluster_only_if_allowed() {
+    let start_rejected = |spec: NodeSpec| {
+        let mut node = NodeProcess::new(spec);
+        node.start();
+        wait_until("the node reports the missing key", WAIT_TIMEOUT, || {
+            let log = node.read_log();
+            if log.contains("start it with --encryption-key-file") { Ok(()) } else { Err(log) }
+        });
+        node.kill();
+        for secret in [VALUE, "PRIVATE KEY"] {
+            assert_eq!(files_containing(&node.spec.data_dir, secret), [""; 0]);
+        }
+        node
+    };
+
+    // Through a seed. A node named n1 is the member after the loss of its disk.
+    let mut cluster = Cluster::prepare(2, &["--partitions=8"]);
+    let key_flag = write_key_file(&cluster, '7');
+    cluster.nodes[0].spec.arguments.push(key_flag.clone());
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    cluster.nodes[0].put("/kv/key", VALUE).expect_status(200);
+    let seeds = [cluster.nodes[0].spec.peer_address];
+    for (name, join) in [("n3", "auto"), ("n3", "manual"), ("n1", "auto"), ("n1", "manual")] {
+        let mut spec = NodeSpec::new(cluster.root.path(), &format!("{name}-{join}"), &seeds);
+        name.clone_into(&mut spec.name);
+        spec.arguments.push(format!("--join={join}"));
+        start_rejected(spec);
+    }
+    cluster.nodes[1].spec.arguments.push("--allow-unencrypted".to_owned());
+    cluster.nodes[1].start();
+    cluster.wait_until_formed();
+    cluster.nodes.clear();
+
+    // With a join token for one node, which the rejection must not use up.
+    let mut secure = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=8"]));
+    secure.nodes[0].terminate();
+    secure.nodes[0].spec.arguments.push(key_flag.clone());
+    secure.nodes[0].start();
+    let first = &secure.nodes[0];
+    let as_node_key = key_flag.replace("--encryption-key-file", "--as-node-key");
+    let create_token = [as_node_key.as_str(), "token", "create", "--join", "--nodes=1"];
+    let token = wait_for("a join token", WAIT_TIMEOUT, || {
+        match run_with_node_certificate(first, first, &create_token) {
+            (0, token, _) => Ok(token),
+            failed => Err(failed),
+        }
+    });
+    let mut spec = NodeSpec::new(secure.root.path(), "n2", &[]);
+    spec.arguments.push(format!("--join-token={}", token.trim()));
+    let mut joiner = start_rejected(spec);
+    joiner.spec.arguments.push(key_flag);
+    joiner.start();
+    let create_token = [as_node_key.as_str(), "token", "create", "admin"];
+    wait_until("the node joins with a key", WAIT_TIMEOUT, || {
+        match run_with_node_certificate(&joiner, first, &create_token) {
+            (0, ..) => Ok(()),
+            failed => Err(failed),
+        }
+    });
+}
+
 #[track_caller]
 fn assert_no_plaintext_keys(node: &NodeProcess) {
     wait_until("no file contains a private key", WAIT_TIMEOUT, || {

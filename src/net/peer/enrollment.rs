@@ -73,6 +73,7 @@ fn encode_certificate_request(csr: &CertificateRequest) -> EnrollRequest {
         public_key: csr.public_key.clone().into(),
         addresses: csr.addresses.iter().map(ToString::to_string).collect(),
         secret: csr.secret.clone().into(),
+        requires_unencrypted_cluster: csr.requires_unencrypted_cluster,
     }
 }
 
@@ -85,6 +86,7 @@ pub fn decode_certificate_request(request: EnrollRequest) -> CertificateRequest 
         public_key: request.public_key.into(),
         addresses: addresses.take(MAX_ADDRESSES).collect(),
         secret: request.secret.into(),
+        requires_unencrypted_cluster: request.requires_unencrypted_cluster,
     }
 }
 
@@ -120,6 +122,7 @@ mod tests {
             public_key: vec![4; 65],
             addresses,
             secret: vec![7; 32],
+            requires_unencrypted_cluster: true,
         }
     }
 

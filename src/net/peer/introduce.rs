@@ -38,6 +38,8 @@ pub struct ClusterInfo {
     pub gossip_keys: Option<GossipKeys>,
     /// Whether the responding node knows that a running member has the built-in CA's private key.
     pub has_ca_key: bool,
+    /// Whether the responding node reports that it encrypts its data directory.
+    pub encrypts_data: bool,
 }
 
 /// The reason that a seed did not provide the cluster's information.
@@ -211,6 +213,7 @@ pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduct
         generation: introduction.responder.1,
         gossip_keys: gossip_keys.into(),
         has_ca_key: introduction.has_ca_key,
+        encrypts_data: introduction.encrypts_data,
     }
 }
 
@@ -236,7 +239,8 @@ pub(super) fn decode_cluster_info(
     let cluster = ClusterSettings { cluster_id, partitions: introduction.partitions, replication };
     let responder = (NodeId(introduction.node_id), introduction.generation);
     let has_ca_key = introduction.has_ca_key;
-    Ok(ClusterInfo { responder, cluster, members, version, gossip_keys, has_ca_key })
+    let encrypts_data = introduction.encrypts_data;
+    Ok(ClusterInfo { responder, cluster, members, version, gossip_keys, has_ca_key, encrypts_data })
 }
 
 /// Connects to `seed` and calls its `Introduce` RPC, which returns the cluster settings and

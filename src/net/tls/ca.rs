@@ -124,6 +124,9 @@ pub struct CertificateRequest {
     /// The join token's secret. Empty for a member, which authenticates with its current
     /// certificate.
     pub secret: Vec<u8>,
+    /// Whether a member that encrypts its data must reject the request, because the new node would
+    /// store the cluster's data in plaintext.
+    pub requires_unencrypted_cluster: bool,
 }
 
 impl PublicKeyData for CertificateRequest {

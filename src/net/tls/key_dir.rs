@@ -54,7 +54,14 @@ impl PendingKey {
     ) -> Result<(PendingKey, CertificateRequest), Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let public_key = key.der_bytes().to_vec();
-        Ok((PendingKey(key), CertificateRequest { node, public_key, addresses, secret }))
+        let request = CertificateRequest {
+            node,
+            public_key,
+            addresses,
+            secret,
+            requires_unencrypted_cluster: false,
+        };
+        Ok((PendingKey(key), request))
     }
 }
 
@@ -227,7 +234,13 @@ impl KeyDir {
         let key = KeyPair::from_pem(key_pem).map_err(|error| unusable(error.into()))?;
         let node = name.node;
         let public_key = key.der_bytes().to_vec();
-        let request = CertificateRequest { node, public_key, addresses, secret: Vec::new() };
+        let request = CertificateRequest {
+            node,
+            public_key,
+            addresses,
+            secret: Vec::new(),
+            requires_unencrypted_cluster: false,
+        };
         let issued = ca.issue_certificate(&request).map_err(|error| unusable(error.into()))?;
         let renewed = format!("{key_pem}{}{chain}", issued.certificate);
         self.write_secret_file(NODE_FILE, &renewed).map_err(|error| unusable(error.into()))?;

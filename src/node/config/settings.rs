@@ -364,6 +364,9 @@ settings! {
             "Reject writes when free disk space falls below this size";
         "encryption-key-file" "FILE" config.encryption_key_file as FILE,
             "Encrypt data at rest, except key names, with the key in this file (64 hex digits)";
+        "allow-unencrypted" "true|false" config.allow_unencrypted as BOOL,
+            "Join without an encryption key although the members encrypt their data, and store it \
+             in plaintext";
     }
     "backup" {
         "backup-key-file" "FILE" config.backup_key_file as FILE,

@@ -387,7 +387,8 @@ async fn enroll_with_token(
     let rejected = |reason: String| vec![EnrollError::Rejected(reason)];
     let generated =
         PendingKey::generate(node, config.certificate_addresses(), token.secret.to_vec());
-    let (key, request) = generated.map_err(|error| vec![unusable_token(error)])?;
+    let (key, mut request) = generated.map_err(|error| vec![unusable_token(error)])?;
+    request.requires_unencrypted_cluster = config.requires_unencrypted_cluster();
     let tls =
         pinned_client_config(token.ca_fingerprint).map_err(|error| vec![unusable_token(error)])?;
     let mut errors = Vec::new();

@@ -445,6 +445,7 @@ mod tests {
             version,
             gossip_keys: None,
             has_ca_key: false,
+            encrypts_data: false,
         }
     }
 

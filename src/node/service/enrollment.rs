@@ -46,6 +46,7 @@ use crate::context::audit::{AuditEvent, OUTCOME_REJECTED};
 use crate::context::env::run_blocking;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
+use crate::replica::encryption::ENCRYPTION_KEY_REQUIRED;
 use crate::service::access::{AccessService, is_member_certificate, node_audit_name};
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
@@ -210,8 +211,7 @@ impl EnrollmentService {
             return Err(RequestError::not_serving(reason));
         }
         if !is_member {
-            let now_ms = self.local.env.wall_ms();
-            check_join_token(&state, &self.local.identity.deny_list(), &request, now_ms)?;
+            self.check_new_node(&state, &request)?;
         }
         let ca_state = state.access().ca_state();
         let Some(ca) = self.load_ca(local_name, &ca_state.current).await else {
@@ -269,6 +269,21 @@ impl EnrollmentService {
             [local_address].into_iter().chain(others.filter(|address| *address != local_address));
         issued.seeds = seeds.map(|address| address.to_string()).collect();
         Ok(issued)
+    }
+
+    /// Checks that a new node has a valid join token, and would not store in plaintext what this
+    /// node encrypts. That includes the private key of the requested certificate.
+    fn check_new_node(
+        &self,
+        state: &SystemState,
+        request: &CertificateRequest,
+    ) -> Result<(), RequestError> {
+        let now_ms = self.local.env.wall_ms();
+        check_join_token(state, &self.local.identity.deny_list(), request, now_ms)?;
+        if request.requires_unencrypted_cluster && self.config.encryption_key_file.is_some() {
+            return Err(RequestError::Rejected { reason: ENCRYPTION_KEY_REQUIRED.to_owned() });
+        }
+        Ok(())
     }
 
     /// Renews this node's certificate if necessary.

@@ -294,7 +294,15 @@ fn sample_cluster_info() -> ClusterInfo {
     let members = MemberSet::default();
     let mut keys = GossipKeys::default();
     keys.add_next_key(1, GossipKey([u64::MAX; 4]), 5);
-    ClusterInfo { responder, cluster, members, version, gossip_keys: Some(keys), has_ca_key: true }
+    ClusterInfo {
+        responder,
+        cluster,
+        members,
+        version,
+        gossip_keys: Some(keys),
+        has_ca_key: true,
+        encrypts_data: true,
+    }
 }
 
 #[test]
