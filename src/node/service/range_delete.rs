@@ -270,8 +270,7 @@ impl RangeDeleteService {
     ) -> Result<DeleteProgress, RequestError> {
         #[cfg(any(test, feature = "testing"))]
         coterie_core::plant!(RangeDeleteEndsAtListedKey, let keys =
-            planted::end_at_listed_key(
-                &keys, &self.list_batch(context, &keys, BatchExtent::Ordinary).await?));
+            planted::end_at_listed_key(self, context, &keys).await?);
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
@@ -541,7 +540,13 @@ async fn delete_once(
 mod planted {
     use super::*;
 
-    pub(super) fn end_at_listed_key(keys: &KeyRange, page: &Page<ListedRow>) -> KeyRange {
-        page.rows.last().map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward))
+    pub(super) async fn end_at_listed_key(
+        service: &RangeDeleteService,
+        context: &RangeContext<'_>,
+        keys: &KeyRange,
+    ) -> Result<KeyRange, RequestError> {
+        let page = service.list_batch(context, keys, BatchExtent::Ordinary).await?;
+        let last = page.rows.last();
+        Ok(last.map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward)))
     }
 }
