@@ -33,11 +33,13 @@ fn check_bulk_operations(cluster: &Cluster) {
 
 /// Restarts one node with `binary`, or with the binary under test.
 fn restart(cluster: &mut Cluster, load: &Load, node: usize, binary: Option<PathBuf>) {
-    assert!(cluster.nodes[node].terminate().success());
+    let process = &mut cluster.nodes[node];
+    run(process, &format!("node check-stop {} --wait", process.spec.name));
+    assert!(process.terminate().success());
     load.wait_for_progress();
     cluster.nodes[node].spec.binary = binary;
     cluster.nodes[node].start();
-    wait_until_healthy(cluster);
+    cluster.wait_until_formed();
     load.wait_for_progress();
     check_bulk_operations(cluster);
 }
