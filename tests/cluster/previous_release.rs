@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use coterie_test_support::harness::Cluster;
+use coterie_test_support::harness::{Cluster, run_to_completion};
 
 use crate::fixtures::{RC1, ROUNDS, run};
 use crate::release_candidate::{apply, old_binary, start_cluster, wait_until_healthy, write_round};
@@ -16,14 +16,16 @@ const BULK_KEYS: usize = 300;
 
 /// Runs the operations that the new version sends to its peers in chunks, through every node.
 fn check_bulk_operations(cluster: &Cluster) {
-    let file = cluster.root.path().join("bulk.jsonl");
     let line = |number| format!("{{\"key\":\"bulk-{number}\",\"value\":\"v\"}}\n");
-    std::fs::write(&file, (0..BULK_KEYS).map(line).collect::<String>()).expect("a file");
+    let lines: String = (0..BULK_KEYS).map(line).collect();
     for (index, node) in cluster.nodes.iter().enumerate() {
         let other = &cluster.nodes[(index + 1) % cluster.nodes.len()];
         for keyspace in ["default", "firm"] {
             let count = format!("scan -k {keyspace} --prefix bulk- --count");
-            run(node, &format!("import -k {keyspace} {}", file.display()));
+            let mut import = node.spec.cli_command();
+            import.args(["import", "-k", keyspace]);
+            let (code, _, error) = run_to_completion(&mut import, lines.as_bytes());
+            assert_eq!(code, 0, "{error}");
             assert_eq!(run(other, &count), BULK_KEYS.to_string());
             run(node, &format!("delete-range -k {keyspace} --prefix bulk-"));
             assert_eq!(run(other, &count), "0");
