@@ -252,22 +252,24 @@ fn import_stops_before_a_line_that_an_abandoned_write_could_overwrite() {
     let mut send = |key: &str, value: &str| {
         writeln!(input, "{}", json!({ "key": key, "value": value })).expect("written");
     };
-    send("started", "v");
-    wait_until("the import has started", WAIT_TIMEOUT, || match node.get("/kv/started").status {
+    send("k", "line 1");
+    wait_until("the import has started", WAIT_TIMEOUT, || match node.get("/kv/k").status {
         200 => Ok(()),
         status => Err(status),
     });
+    // This withholds the response to line 2, or to line 1 if the node has not sent that yet.
     node.pause();
-    send("k", "earlier");
+    send("k", "line 2");
     let has_retried = errors.any(|line| line.contains("backing off"));
+    send("k", "line 3");
+    drop(input);
     node.resume();
     assert!(has_retried);
-    send("k", "later");
-    drop(input);
     let error = errors.last().expect("an error");
     assert_eq!(child.wait().expect("exits").code(), Some(5), "{error}");
-    assert_eq!(value_after(&error, "--from-line"), "3");
-    assert_eq!(run_ok(node, "get k", ""), "earlier");
+    let next_line: u32 = value_after(&error, "--from-line").parse().expect("a number");
+    assert!((2..=3).contains(&next_line), "{error}");
+    assert_eq!(run_ok(node, "get k", ""), format!("line {}", next_line - 1));
 }
 
 #[test]
