@@ -140,6 +140,10 @@ def test_pipelined_calls_have_the_results_of_unary_ones(
             await asyncio.sleep(0)
             canceled.cancel()
             assert await keyspace.increment("aio/piped") == 301
+        # gRPC's own task for a canceled stream cannot be awaited, and may end after the channel.
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            assert "_AioCall." in repr(task)
+            await asyncio.wait([task], timeout=TIMEOUT)
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
