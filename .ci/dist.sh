@@ -67,6 +67,8 @@ stage_files() {
     stage_output share/zsh/site-functions/_coterie "$binary" completions zsh
     install -D -m 644 -t "$stage/lib/systemd/system" docker/machines/coterie.service
     install -m 644 -t "$stage/share/doc/coterie" docker/machines/coterie.toml CHANGELOG.md LICENSE
+    install -D -m 644 docker/alerts.yml "$stage/share/coterie/alerts.yml"
+    install -m 644 docker/grafana/dashboards/coterie.json "$stage/share/coterie/dashboard.json"
 }
 
 build_debian_package() {

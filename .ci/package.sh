@@ -66,6 +66,8 @@ done
 on 1 coterie --version | grep -E 'commit [0-9a-f]{12}'
 [[ $(on 1 man coterie) == *"EXIT CODES"* && $(on 1 man coterie-serve) == *peer-listen* ]]
 [ "$(on 1 stat -c '%U %a' /var/lib/coterie)" = "coterie 700" ]
+on 1 cat /usr/share/coterie/alerts.yml | cmp - docker/alerts.yml
+on 1 cat /usr/share/coterie/dashboard.json | cmp - docker/grafana/dashboards/coterie.json
 
 on 1 coterie token generate >"$dir/token"
 seeds=$(for node in "${nodes[@]}"; do printf '"%s:7401", ' "$(address "$node")"; done)
