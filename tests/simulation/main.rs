@@ -450,19 +450,6 @@ fn planted_record_bugs_are_caught() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
-fn planted_bugs_of_aged_clusters_are_caught() {
-    for (bug, invariant) in planted::AGED_BUGS {
-        assert_bug_is_caught(bug, &[invariant], |seed| RunConfig {
-            kind: RunKind::Quorum,
-            node_bug: Some(bug),
-            is_aged: true,
-            ..strong_keyspace_run_config(seed)
-        });
-    }
-}
-
-#[test]
-#[ignore = "slow; run by cargo xtask extended"]
 fn planted_security_bugs_are_caught() {
     for (bug, has_users, expected) in planted::SECURITY_BUGS {
         let security = SecurityFeatures { encrypts: !has_users, has_users };

@@ -88,6 +88,8 @@ struct NetworkState {
     /// The machines that receive no messages of the system group (the Raft group for cluster
     /// metadata). Their other Raft groups are unaffected.
     system_group_blocked: BTreeSet<usize>,
+    /// See [`Network::set_copies_blocked`].
+    copies_blocked: BTreeSet<usize>,
     /// The open connection endpoints. The key `(a, b)` maps to the connection that machine `a`
     /// believes it has to machine `b`.
     endpoints: BTreeMap<(usize, usize), ConnectionId>,
@@ -166,6 +168,7 @@ impl Network {
             delivered: BTreeMap::new(),
             raft_blocked: BTreeSet::new(),
             system_group_blocked: BTreeSet::new(),
+            copies_blocked: BTreeSet::new(),
             endpoints: BTreeMap::new(),
             connection_step: Duration::from_micros(1),
             arrival_step: Duration::from_micros(1),
@@ -293,6 +296,17 @@ impl Network {
             state.system_group_blocked.insert(machine);
         } else {
             state.system_group_blocked.remove(&machine);
+        }
+    }
+
+    /// Blocks or unblocks a machine's requests for the pages of partitions, which stalls its refill.
+    /// It can still probe for intact owners, because a probe requests a page of one byte.
+    pub(crate) fn set_copies_blocked(&self, machine: usize, copies_blocked: bool) {
+        let mut state = self.state.lock();
+        if copies_blocked {
+            state.copies_blocked.insert(machine);
+        } else {
+            state.copies_blocked.remove(&machine);
         }
     }
 
@@ -456,6 +470,10 @@ impl NetworkState {
         };
         let is_node_heartbeat = matches!(message, Message::NodeHeartbeat(_));
         if group.is_some_and(is_blocked) || is_node_heartbeat && self.raft_blocked.contains(&to) {
+            return Vec::new();
+        }
+        let is_copy = matches!(&message, Message::Scan(scan) if scan.max_page_bytes > 1);
+        if is_copy && self.copies_blocked.contains(&from) {
             return Vec::new();
         }
         if self.blocked.contains(&(from, to)) || self.rng.chance(conditions.loss_per_mille) {

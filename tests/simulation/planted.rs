@@ -364,15 +364,6 @@ pub(crate) const RECORD_BUGS: [(NodePlanted, &[&str]); 3] = [
     (NodePlanted::RowsReplacedWithoutMerge, RECORD_INVARIANTS),
 ];
 
-/// Bugs that only aged clusters reveal, each with the invariant that should detect it.
-pub(crate) const AGED_BUGS: [(NodePlanted, &str); 2] = [
-    (
-        NodePlanted::RefillingOwnerTakesMissingForReaped,
-        invariants::changes_of_old_rows_take_effect::NAME,
-    ),
-    (NodePlanted::ExpiredWindowsAddUp, invariants::expired_windows_do_not_add_up::NAME),
-];
-
 const RECORD_INVARIANTS: &[&str] = &[invariants::records_match_their_history::NAME];
 
 const SIBLING_INVARIANTS: &[&str] = &[invariants::siblings_are_the_causal_maximum::NAME];

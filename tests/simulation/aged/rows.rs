@@ -112,7 +112,7 @@ impl Change {
     }
 
     /// Returns the client's request, if it sends one.
-    pub(super) fn operation(self, kind: RowKind) -> Option<Operation> {
+    pub(crate) fn operation(self, kind: RowKind) -> Option<Operation> {
         Some(match self {
             Change::Nothing | Change::WasDeleted | Change::HasExpired => return None,
             Change::Delete => Operation::Delete,
@@ -141,7 +141,7 @@ impl OldRow {
     }
 
     /// Returns the requests that have created the row.
-    pub(super) fn past(&self) -> Vec<Operation> {
+    pub(crate) fn past(&self) -> Vec<Operation> {
         let ttl = match self.change {
             Change::HasExpired => Some(SHORT_TTL),
             Change::RemoveTtl => Some(LONG_TTL),

@@ -1,5 +1,5 @@
 //! Rows below the reap floor. A restore of them must survive ring changes and salvage, and deleted
-//! ones must not return from an old disk image.
+//! ones must not return from an old disk image. A refilling owner must not lose changes to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::replication::Replication;
-use coterie_core::kv::Operation;
+use coterie_core::kv::{Operation, Reply};
 use coterie_core::planted::PlantedBug;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
@@ -20,12 +20,14 @@ use coterie_storage::wal::list_segments;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
+use crate::aged::rows::{Change, OldRow, Progress, RowKind};
 use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
+use crate::invariants::changes_of_old_rows_take_effect;
 use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::requests::{NodeClient, RequestOptions, SetUpdate};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
@@ -113,6 +115,13 @@ impl Fixture {
                 || node.request(key.clone(), operation.clone(), options(keyspace, Level::All));
             retry(&self.cluster, write).await.expect("all nodes are up");
         }
+    }
+
+    /// Sends a request for a key in [`SETS`] through `machine`.
+    async fn send(&self, machine: usize, level: Level, key: &Key, operation: Operation) -> Reply {
+        let node = self.node(machine);
+        let request = || node.request(key.clone(), operation.clone(), options(SETS, level));
+        retry(&self.cluster, request).await.expect("all nodes are up")
     }
 
     /// Waits until the floors of all partitions are above everything that has been written so far.
@@ -665,6 +674,63 @@ async fn image_of_a_refill_is_detected() -> bool {
 #[test]
 fn image_that_was_taken_during_a_refill_is_detected() {
     assert_detects_planted_bug(PlantedBug::RefillHidesRollback, image_of_a_refill_is_detected);
+}
+
+/// Changes sets below the floor through a refilling owner that has not copied them yet. A coordinator
+/// tries its own replica first. Returns whether every change has taken effect.
+async fn changes_during_a_refill_take_effect() -> bool {
+    let fixture = Fixture::start(SPEC).await;
+    let cluster = &fixture.cluster;
+    let image = cluster.copy_disks(STALE);
+    let changes = [Change::Delete, Change::Remove, Change::SetTtl, Change::RemoveTtl];
+    let rows = changes.map(|change| OldRow::new(RowKind::Set, change, 0));
+    for row in &rows {
+        for operation in row.past() {
+            fixture.send(0, Level::All, &row.key, operation).await;
+        }
+    }
+    fixture.wait_for_floors().await;
+
+    cluster.crash(STALE, UnsyncedDataSurvival::Everything);
+    cluster.restore_disks(STALE, &image);
+    // The node's Raft state moves backward.
+    cluster.steps.suspend_checks();
+    cluster.declare_rollback(STALE);
+    cluster.network.set_copies_blocked(STALE, true);
+    cluster.start_node(STALE);
+    // Until its refill starts, the node rejects updates, and another owner applies them.
+    let is_refilling = || {
+        cluster
+            .session(STALE)
+            .is_some_and(|it| it.node.cluster.readiness().reason.contains("refilling"))
+    };
+    assert!(wait_until(cluster, TIMEOUT, is_refilling).await, "the refill did not start");
+    for row in &rows {
+        let stored = read_local_record(&fixture.node(STALE), Some(SETS), &row.key);
+        assert!(stored == Ok(None), "{} was copied before its change", row.key);
+        let operation = row.change.operation(row.kind).expect("each of the changes is a request");
+        fixture.send(STALE, Level::Quorum, &row.key, operation).await;
+        row.progress.set(Progress::Acknowledged);
+    }
+    cluster.network.set_copies_blocked(STALE, false);
+    assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
+
+    let mut violations = Vec::new();
+    for row in &rows {
+        let read = fixture.send(0, Level::All, &row.key, Operation::Get { one: false }).await;
+        violations.extend(changes_of_old_rows_take_effect::check(row, &read));
+    }
+    cluster.shut_down();
+    println!("{violations:?}");
+    violations.is_empty()
+}
+
+#[test]
+fn refilling_owner_does_not_lose_changes_of_old_rows() {
+    assert_detects_planted_bug(
+        PlantedBug::RefillingOwnerTakesMissingForReaped,
+        changes_during_a_refill_take_effect,
+    );
 }
 
 #[test]
