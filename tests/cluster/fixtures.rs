@@ -2,8 +2,8 @@
 //!
 //! `tests/compatibility/vN` has the archives of the releases with protocol version N, for each engine,
 //! with and without encryption. Its `write.txt` has the commands that created the data, and
-//! `read.txt` has those that check it.
-//! Lowercase commands are for the CLI, and uppercase ones for the Redis protocol.
+//! `read.txt` has those that check it. From `v2` on, `read-directory.txt` checks what a restore does
+//! not bring back. [`run`] describes the syntax of a command.
 //!
 //! `COTERIE_GOLDEN=update` creates the missing archives of the newest release. It never replaces one.
 
@@ -52,8 +52,11 @@ pub(crate) const RC1: Release =
     Release { protocol: 1, archive_prefix: "", restored_engines: &["sled", "lsm"] };
 
 /// The releases, oldest first.
-const RELEASES: &[Release] =
-    &[RC1, Release { protocol: 1, archive_prefix: "0.1.0-", restored_engines: &["lsm"] }];
+const RELEASES: &[Release] = &[
+    RC1,
+    Release { protocol: 1, archive_prefix: "0.1.0-", restored_engines: &["lsm"] },
+    Release { protocol: 2, archive_prefix: "0.2.0-", restored_engines: &["lsm"] },
+];
 
 impl Release {
     fn directory(&self) -> PathBuf {
@@ -69,8 +72,12 @@ impl Release {
 
     /// Runs `read.txt`, which also increments a counter of each round.
     pub(crate) fn check_data(&self, node: &NodeProcess, source: &str) {
+        self.check_script("read.txt", node, source);
+    }
+
+    fn check_script(&self, name: &str, node: &NodeProcess, source: &str) {
         let mut failures = Vec::new();
-        for line in ROUNDS.iter().flat_map(|round| self.script("read.txt", round)) {
+        for line in ROUNDS.iter().flat_map(|round| self.script(name, round)) {
             let exact = line.split_once(" => ");
             let (command, expected) = exact.or(line.split_once(" ~> ")).expect(&line);
             let output = run(node, command);
@@ -153,6 +160,10 @@ impl Fixture {
         let is_full = notes.contains("took a full backup");
         assert_eq!(listed["backups"][2]["base"], if is_full { "" } else { old });
         self.check_data(node, "data directory");
+        if self.release.protocol >= 2 {
+            let source = self.archive().display().to_string();
+            self.release.check_script("read-directory.txt", node, &source);
+        }
         // A node that has salvaged or rebuilt something did not understand it.
         let log = cluster.nodes[0].read_log();
         assert!(!log.contains("corrupt"), "{log}");
@@ -184,19 +195,26 @@ impl Fixture {
 }
 
 /// Runs a command that must succeed. Returns its output on one line, without RESP's length prefixes.
+///
+/// A lowercase command is for the CLI, and each word after ` < ` is a line of its input. An uppercase
+/// command is for the Redis protocol. Others can follow it on the same connection after ` ; `, and
+/// their errors are part of the output.
 pub(crate) fn run(node: &NodeProcess, command: &str) -> String {
     if command.starts_with(char::is_lowercase) {
         let mut cli = node.spec.cli_command();
         // The environment gives the client the same clock as the node.
         cli.envs(node.spec.environment.clone());
-        cli.args(command.split(' '));
-        let (code, output, error) = run_to_completion(&mut cli, b"");
+        let (arguments, input) = command.split_once(" < ").unwrap_or((command, ""));
+        cli.args(arguments.split(' '));
+        let input = input.replace(' ', "\n");
+        let (code, output, error) = run_to_completion(&mut cli, input.as_bytes());
         assert_eq!(code, 0, "{command}: {error}");
         return output.split_whitespace().collect::<Vec<_>>().join(" ");
     }
     let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
-    socket.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).expect("sent");
+    let pipeline = command.replace(" ; ", "\r\n");
+    socket.write_all(format!("{pipeline}\r\nQUIT\r\n").as_bytes()).expect("sent");
     let mut replies = String::new();
     socket.read_to_string(&mut replies).expect(command);
     assert!(!replies.starts_with('-'), "{command}: {replies}");
