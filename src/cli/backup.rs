@@ -223,14 +223,17 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: BackupCommand) -> R
                 let verify =
                     move |repository: &BackupRepository| chain::verify(repository, &name, now_ms);
                 let progress = with_offline_repository(location, verify).await?;
-                return print_job_result(&progress, "read", false);
+                print_job_result(&progress, "read", false)?;
+            } else {
+                let request = v1::BackupRequest {
+                    destination: location.source,
+                    name,
+                    ..backup_request_for_action(v1::BackupAction::Verify)
+                };
+                run_job_to_completion(cluster, request, "read").await?;
             }
-            let request = v1::BackupRequest {
-                destination: location.source,
-                name,
-                ..backup_request_for_action(v1::BackupAction::Verify)
-            };
-            run_job_to_completion(cluster, request, "read").await
+            output::print_diagnostic("verified: found no missing or corrupt files");
+            Ok(())
         }
         BackupCommand::Delete { source: destination, name } => {
             let request = v1::DeleteBackupRequest { destination, name: name.clone() };
@@ -528,7 +531,9 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
     };
     let started =
         |backup: &v1::Backup| human_millis(now_ms.saturating_sub(backup.started_ms)) + " ago";
-    columns!(backups, backup => "NAME" name,
+    let mut oldest_first: Vec<&v1::Backup> = backups.iter().collect();
+    oldest_first.sort_by_key(|backup| backup.started_ms);
+    columns!(oldest_first, backup => "NAME" name,
         "CLUSTER" (if_readable(backup, backup.cluster_id.clone())),
         "STARTED" (if_readable(backup, started(backup))), "KEYSPACES" (if_readable(backup, backup.keyspaces.join(" "))),
         ">ROWS" (if_readable(backup, backup.row_count.to_string())), ">SIZE" (if_readable(backup, human_size(backup.bytes))),
