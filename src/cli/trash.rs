@@ -111,7 +111,7 @@ pub(crate) async fn list_trash(cluster: &ClusterEndpoints) -> Result<()> {
     let text = match trash.is_empty() {
         true => "the trash is empty".to_owned(),
         false => columns!(&trash, keyspace => "NAME" name, "KIND" kind,
-            ">KEYS" (human_count(keyspace.key_count as f64)),
+            ">KEYS" (format!("~{}", human_count(keyspace.key_count as f64))),
             ">DATA" (human_size(keyspace.data_bytes)),
             "PURGED AT" (human_timestamp(keyspace.purge_at_ms()))),
     };

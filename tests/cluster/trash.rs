@@ -107,6 +107,28 @@ fn dropped_keyspace_comes_back_whole_after_a_restart() {
 }
 
 #[test]
+fn keyspace_that_was_just_filled_does_not_appear_empty() {
+    let cluster = start(1);
+    let node = &cluster.nodes[0];
+    let assert_has_keys = |command: &str, list: &str, name: &str| {
+        let listed = run_for_json(node, command);
+        let mut keyspaces = listed[list].as_array().expect("a list").iter();
+        let keyspace = keyspaces.find(|it| it["name"] == name).expect("the keyspace is listed");
+        let keys = keyspace["key_count"].as_u64().unwrap_or(0);
+        assert!(keys > 0, "{command}: {keyspace}");
+        assert!(keyspace["data_bytes"].as_u64().unwrap_or(0) > 0, "{command}: {keyspace}");
+    };
+    for (name, options) in KEYSPACES {
+        run(node, &format!("keyspace create {name} {options}"));
+        for key in 0..20 {
+            node.put(&format!("/v1/kv/{name}/k{key}"), "v").expect_status(200);
+        }
+        assert_has_keys("status", "keyspaces", name);
+        assert_has_keys("keyspace list --trash", "trash", &trash(node, name));
+    }
+}
+
+#[test]
 fn keyspace_comes_back_under_another_name_or_replaces_its_successor() {
     let cluster = start(1);
     let node = &cluster.nodes[0];

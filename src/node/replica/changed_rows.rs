@@ -14,6 +14,8 @@ pub(super) const ESTIMATES_KEY: &[u8] = &[0, 0];
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PartitionChanges {
     pub(super) rows: u64,
+    /// How many of the rows have a value.
+    pub(super) values: u64,
     pub(super) bytes: u64,
     pub(super) is_dropped: bool,
 }
@@ -31,6 +33,7 @@ impl ChangedRows {
         if location != log_location(row.keyspace) {
             let changes = self.by_partition.entry(location).or_default();
             changes.rows += 1;
+            changes.values += u64::from(row.record.value.is_some());
             changes.bytes += row.cost_bytes() as u64;
         }
     }

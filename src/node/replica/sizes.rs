@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::{
-    Incarnation, Key, KeyspaceId, Moment, PartitionId, Row, RowData, Timestamp, Version, cost_bytes,
+    Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Row, RowData, Timestamp, Version,
+    cost_bytes,
 };
 use coterie_proto::v1::Activity;
 use coterie_storage::store::Store;
@@ -174,8 +175,9 @@ impl SizeEstimator {
         let replica = &ownership.replica;
         let now = ownership.env.now();
         let now_ms = replica.clock.corrected_wall_ms();
-        let changed = std::mem::take(&mut *replica.committer.changed_rows.lock());
+        // Lock the estimates first, so that `reported_size` finds each change in one of the two.
         let mut keyspaces = self.keyspaces.lock();
+        let changed = std::mem::take(&mut *replica.committer.changed_rows.lock());
         for (location, changes) in changed.by_partition {
             let Some(estimates) = keyspaces.get_mut(&location.0) else { continue };
             match location == log_location(location.0) {
@@ -307,6 +309,45 @@ impl SizeEstimator {
         local.map(|(id, estimates)| (*id, estimates.total_size(*id))).collect()
     }
 
+    /// Returns the number of a keyspace's partitions on this node, and the size to show operators.
+    ///
+    /// A keyspace that was just filled must not appear empty. Until the scans find a key, each value
+    /// that has been written since therefore counts as one. This reads no rows.
+    pub(crate) fn reported_size(
+        &self,
+        ownership: &OwnershipCheckedReplica,
+        id: KeyspaceId,
+    ) -> (u32, DataSize) {
+        let keyspaces = self.keyspaces.lock();
+        let counted = keyspaces.get(&id).map(|it| it.total_size(id)).unwrap_or_default();
+        if counted.1.keys > 0 {
+            return counted;
+        }
+        let estimates = keyspaces.get(&id).cloned();
+        let changed = ownership.replica.committer.changed_rows.lock();
+        let locations = (id, PartitionId(0))..=(id, PartitionId(u16::MAX));
+        let changes = changed.by_partition.range(locations);
+        let changes: Vec<_> = changes.map(|(location, it)| (location.1, *it)).collect();
+        drop(changed);
+        drop(keyspaces);
+
+        let mut estimates = match estimates {
+            Some(estimates) => estimates,
+            None if changes.is_empty() => return counted,
+            // The keyspace was created after the last step of the background task.
+            None => {
+                let local = local_partitions(&ownership.topology.load(), ownership.local_id, id);
+                let mut estimates = KeyspaceEstimates::default();
+                estimates.set_partitions(&local);
+                estimates
+            }
+        };
+        for (partition, changes) in changes {
+            estimates.record_changes(partition, changes, ownership.env.now());
+        }
+        estimates.size_with_unscanned_values(id)
+    }
+
     /// Returns the usage in bytes of the local partitions of `keyspace`, if it is a quorum keyspace.
     pub(crate) fn usage_by_partition(&self, keyspace: KeyspaceId) -> BTreeMap<PartitionId, u64> {
         let keyspaces = self.keyspaces.lock();
@@ -390,6 +431,14 @@ impl SizeEstimator {
         }
         Some(bytes)
     }
+}
+
+/// Returns the partitions or shards of the keyspace `id` that `node` stores.
+fn local_partitions(topology: &Topology, node: NodeId, id: KeyspaceId) -> BTreeSet<PartitionId> {
+    let partitions = topology.partitions_owned_by(node).map(|(location, ..)| location);
+    let groups = topology.state.groups().iter().filter(|(_, it)| it.replica_on(node).is_some());
+    let locations = partitions.chain(groups.map(|(group, _)| group.data_location()));
+    locations.filter(|location| location.0 == id).map(|location| location.1).collect()
 }
 
 /// Returns how many slices of a keyspace with a quota one step may scan.

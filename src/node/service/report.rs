@@ -27,7 +27,7 @@ use coterie_core::cluster::system::lifecycle::{Access, Hidden};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId};
-use coterie_proto::states::HiddenReason;
+use coterie_proto::states::{HiddenReason, TaskKind};
 use coterie_proto::v1::{
     CheckStopRequest, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview,
     OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck, WideTag,
@@ -332,6 +332,14 @@ impl ReportService {
         report.disk_sync_us = samples.history.sync_latency_us();
         report.load = Some(samples.history.loads.back().cloned().unwrap_or_default());
         report.tasks.clone_from(&samples.tracker.tasks);
+        // The last sample can precede the end of a transfer.
+        let is_moving = |attached: &ClusterComponents| {
+            let topology = attached.topology.load();
+            topology.state.partition_map().unfinished_move_count(topology.state.partitions()) > 0
+        };
+        report
+            .tasks
+            .retain(|task| task.kind() != TaskKind::Transfer || attached.is_some_and(is_moving));
         match scope {
             ReportScope::Summary => {}
             ReportScope::History => {
@@ -350,16 +358,17 @@ impl ReportService {
     /// Returns the size and load of each keyspace on this node, including the hidden ones.
     fn keyspace_reports(&self) -> Vec<KeyspaceReport> {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
-        let sizes = self.sizes.sizes_by_keyspace();
+        let attached = self.cluster.attached();
+        let local_size = |id| attached.map(|it| self.sizes.reported_size(&it.ownership, id));
         let now = self.local.env.now();
-        let list_stats = self.cluster.attached().map(|attached| &attached.quorum.lists.stats);
+        let list_stats = attached.map(|attached| &attached.quorum.lists.stats);
         if let Some(stats) = list_stats {
             stats.retain(|keyspace| state.keyspace(keyspace).is_some());
         }
         let samples = self.samples.lock();
         let history = &samples.history;
         let reports = state.keyspaces().map(|keyspace| {
-            let (partitions, size) = sizes.get(&keyspace.id).copied().unwrap_or_default();
+            let (partitions, size) = local_size(keyspace.id).unwrap_or_default();
             let kind = match keyspace.mode {
                 Mode::Quorum => keyspace.id.merge_strategy().name(),
                 Mode::Strong => keyspace.mode.name(),

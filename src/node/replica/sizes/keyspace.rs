@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::codec::{Format, Reader, codec_structs};
-use coterie_core::types::{KeyspaceId, Moment, PartitionId};
+use coterie_core::types::{KeyspaceId, Moment, PartitionId, ROW_OVERHEAD_BYTES};
 
 use crate::replica::changed_rows::PartitionChanges;
 use crate::replica::sizes::count::{
@@ -91,6 +91,8 @@ pub(super) struct KeyspaceEstimates {
     /// it without a pause and has not counted a partition yet.
     is_previous_inherited: bool,
     scan: Option<PartitionScan>,
+    /// The values that were written to each partition since its last scan ended.
+    unscanned: BTreeMap<PartitionId, DataSize>,
     /// The partitions that were scanned during the current burst of writes. They are scanned once
     /// more when it ends, so that the figures are exact after a bulk load.
     scanned_in_burst: BTreeSet<PartitionId>,
@@ -150,6 +152,7 @@ impl KeyspaceEstimates {
         self.state.partitions.retain(|partition, _| local.contains(partition));
         self.state.pending.retain(|partition| local.contains(partition));
         self.previous.retain(|partition, _| local.contains(partition));
+        self.unscanned.retain(|partition, _| local.contains(partition));
         self.scan = self.scan.take().filter(|scan| local.contains(&scan.location.1));
         for &partition in local {
             self.state.partitions.entry(partition).or_insert_with(|| {
@@ -174,6 +177,15 @@ impl KeyspaceEstimates {
         let bytes = if changes.is_dropped { u64::MAX } else { changes.bytes.max(replaced_bytes) };
         estimate.changed_bytes = estimate.changed_bytes.saturating_add(bytes);
         self.unsaved_bytes = Some(self.unsaved_bytes.unwrap_or(0).saturating_add(bytes));
+        if changes.is_dropped {
+            self.unscanned.remove(&partition);
+        }
+        if changes.values > 0 {
+            let unscanned = self.unscanned.entry(partition).or_default();
+            let overhead_bytes = changes.rows * ROW_OVERHEAD_BYTES as u64;
+            unscanned.keys += changes.values;
+            unscanned.bytes += changes.bytes.saturating_sub(overhead_bytes);
+        }
         self.written_bytes += changes.bytes;
         self.changed_at = now;
         self.is_expiry_round = false;
@@ -285,6 +297,7 @@ impl KeyspaceEstimates {
         let previous = PreviousEstimate { size, changed_bytes, concurrent_bytes };
         self.previous.insert(partition, previous);
         estimate.count = scan.finish();
+        self.unscanned.remove(&partition);
         self.state.pending.remove(&partition);
         self.scan = None;
         self.mark_unsaved();
@@ -385,6 +398,18 @@ impl KeyspaceEstimates {
         (partitions, total)
     }
 
+    /// Like [`Self::total_size`], but counts each value that no scan has seen as a new key.
+    pub(super) fn size_with_unscanned_values(&self, id: KeyspaceId) -> (u32, DataSize) {
+        let (partitions, mut total) = self.total_size(id);
+        for (partition, unscanned) in &self.unscanned {
+            if !holds_elements((id, *partition)) {
+                total.keys += unscanned.keys;
+            }
+            total.bytes += unscanned.bytes;
+        }
+        (partitions, total)
+    }
+
     /// Returns the [usage](coterie_core::load::quota) of each partition. Nothing is extrapolated,
     /// because one large partition could then make a keyspace appear full.
     pub(super) fn usage_by_partition(&self) -> BTreeMap<PartitionId, u64> {
@@ -448,7 +473,7 @@ mod tests {
     }
 
     fn delete(estimates: &mut KeyspaceEstimates, rows: u64, seconds: u64) {
-        let changes = PartitionChanges { rows, bytes: rows * 70, is_dropped: false };
+        let changes = PartitionChanges { rows, values: 0, bytes: rows * 70, is_dropped: false };
         estimates.record_changes(PartitionId(0), changes, at(seconds));
     }
 
@@ -558,8 +583,21 @@ mod tests {
     }
 
     fn write(estimates: &mut KeyspaceEstimates, partition: u16, rows: u64) {
-        let changes = PartitionChanges { rows, bytes: rows * ROW_BYTES, is_dropped: false };
+        let changes =
+            PartitionChanges { rows, values: rows, bytes: rows * ROW_BYTES, is_dropped: false };
         estimates.record_changes(PartitionId(partition), changes, at(20));
+    }
+
+    #[test]
+    fn written_values_count_as_keys_until_their_partition_is_scanned() {
+        let keys = |estimates: &KeyspaceEstimates| estimates.size_with_unscanned_values(ID).1.keys;
+        let mut estimates = counted(0);
+        write(&mut estimates, 0, 30);
+        delete(&mut estimates, 30, 20);
+        assert_eq!(keys(&estimates), 30);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 1);
+        count_next(&mut estimates, 0);
+        assert_eq!(keys(&estimates), 0);
     }
 
     #[test]
