@@ -1,8 +1,8 @@
 //! The logins saved by `coterie login`, stored in a file that only its owner can read.
 //!
 //! A login learns about new nodes from `coterie status`, and once a day if it was created with
-//! `--ca-fingerprint`. It keeps the addresses of nodes that have left. A login's expiry counts from
-//! the creation of its code.
+//! `--ca-fingerprint`. It keeps the addresses of nodes that have left, until the user logs in again.
+//! A login's expiry counts from the creation of its code.
 //!
 //! With an operator's certificates, `--ca-fingerprint` (`openssl x509 -noout -fingerprint -sha256`)
 //! works only if each node's certificate file includes the CA certificate.
