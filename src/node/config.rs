@@ -317,8 +317,8 @@ with_defaults! {
 }
 
 impl Config {
-    /// Returns whether this node, if it is new, must not join through a member that encrypts its
-    /// data.
+    /// Returns whether this node, if it is new, must not join or form a cluster with a node that
+    /// encrypts its data.
     pub(crate) fn requires_unencrypted_cluster(&self) -> bool {
         self.encryption_key_file.is_none() && !self.allow_unencrypted
     }

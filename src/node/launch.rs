@@ -496,6 +496,9 @@ async fn start_networking(
     let identity = &node.local.identity;
     let mut settings = node.config.cluster_wide_settings();
     settings.extend(announced_settings(&node.config.redis));
+    // Each node has its own key file, so only its presence is compared.
+    let encryption = if node.config.encryption_key_file.is_some() { "set" } else { "not set" };
+    settings.insert("encryption-key-file".to_owned(), encryption.to_owned());
     let local = PeerInfo {
         cluster_id: cluster.cluster_id,
         node_id: identity.node_id(),
@@ -650,8 +653,10 @@ impl ClusterInfoProvider for NodeIntroducer {
     }
 
     fn seed_status(&self) -> Option<SeedStatus> {
-        Some(match self.node.upgrade()?.local.identity.get().ballot() {
-            Some(ballot) => SeedStatus::New(ballot),
+        let node = self.node.upgrade()?;
+        let encrypts_data = node.config.encryption_key_file.is_some();
+        Some(match node.local.identity.get().ballot() {
+            Some(ballot) => SeedStatus::New { ballot, encrypts_data },
             None => SeedStatus::InCluster {
                 ca_fingerprint: self.ca_fingerprint(),
                 client_address: self.client_address()?,

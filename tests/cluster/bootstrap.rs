@@ -20,10 +20,10 @@ use crate::enrollment::{
 use crate::identity::{wait_until_not_serving, wipe_node};
 
 /// The log message of the node that creates a cluster.
-const BOOTSTRAP_MESSAGE: &str = "bootstrapping a new cluster";
+pub(crate) const BOOTSTRAP_MESSAGE: &str = "bootstrapping a new cluster";
 
 /// Prepares `count` nodes that all have the first three as their seeds.
-fn prepare_peers(count: usize) -> Cluster {
+pub(crate) fn prepare_peers(count: usize) -> Cluster {
     let mut cluster = Cluster::prepare(count, &["--expected-nodes=3", "--partitions=8"]);
     let seeds = cluster.nodes[..3].iter().map(|node| node.spec.peer_address);
     let seeds: Vec<SocketAddr> = seeds.collect();
@@ -33,7 +33,7 @@ fn prepare_peers(count: usize) -> Cluster {
 
 /// Returns the index of the bootstrap node, and asserts that only one cluster was ever created.
 #[track_caller]
-fn sole_bootstrap_node(cluster: &Cluster) -> usize {
+pub(crate) fn sole_bootstrap_node(cluster: &Cluster) -> usize {
     let logs: Vec<String> = cluster.nodes.iter().map(NodeProcess::read_log).collect();
     assert_eq!(logs.concat().matches(BOOTSTRAP_MESSAGE).count(), 1);
     logs.iter().position(|log| log.contains(BOOTSTRAP_MESSAGE)).expect("a bootstrap node")

@@ -14,7 +14,10 @@ use coterie_test_support::harness::{
 };
 
 use crate::backups::run_expecting_success;
-use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::bootstrap::{BOOTSTRAP_MESSAGE, prepare_peers, sole_bootstrap_node, wait_for_log};
+use crate::enrollment::{
+    generated_token_flag, run_with_node_certificate, start_prepared_cluster_securely,
+};
 use crate::redis::{RespConnection, RespReply};
 
 const VALUE: &str = "a-value-that-nobody-else-may-read";
@@ -157,6 +160,88 @@ fn node_without_key_joins_encrypted_cluster_only_if_allowed() {
             failed => Err(failed),
         }
     });
+}
+
+/// Starts three peers, of which n3 has no key, and checks that they form no cluster. Then restarts
+/// n3 with the flag `remedy`, or with a key if there is none. Returns the `--as-node-key` flag.
+fn start_peers_with_forgotten_key(cluster: &mut Cluster, remedy: Option<&str>) -> String {
+    let key_flag = write_key_file(cluster, '7');
+    for node in &mut cluster.nodes[..2] {
+        node.spec.arguments.push(key_flag.clone());
+    }
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    wait_for_log(&cluster.nodes[0], "voted for");
+    wait_for_log(&cluster.nodes[1], "voted for");
+    wait_for_log(&cluster.nodes[2], "start it with --encryption-key-file");
+    cluster.nodes[2].kill();
+    // No node can win without the vote of n3, whichever has the lowest ID.
+    assert!(!cluster.nodes[2].read_log().contains("voted for"));
+    for node in &cluster.nodes {
+        assert!(!node.read_log().contains(BOOTSTRAP_MESSAGE));
+        assert_eq!(files_containing(&node.spec.data_dir, "PRIVATE KEY"), [""; 0]);
+    }
+    cluster.nodes[2].spec.arguments.push(remedy.unwrap_or(&key_flag).to_owned());
+    cluster.nodes[2].start();
+    key_flag.replace("--encryption-key-file", "--as-node-key")
+}
+
+#[test]
+fn peer_without_key_takes_no_part_in_the_election() {
+    for remedy in [None, Some("--allow-unencrypted")] {
+        let mut cluster = prepare_peers(3);
+        start_peers_with_forgotten_key(&mut cluster, remedy);
+        cluster.wait_until_formed();
+        sole_bootstrap_node(&cluster);
+    }
+}
+
+#[test]
+fn peer_without_key_takes_no_part_in_the_election_with_a_token() {
+    for remedy in [None, Some("--allow-unencrypted")] {
+        let mut cluster = prepare_peers(3);
+        let token = generated_token_flag();
+        for node in &mut cluster.nodes {
+            node.spec.arguments.push(token.clone());
+        }
+        let as_node_key = start_peers_with_forgotten_key(&mut cluster, remedy);
+        let first = &cluster.nodes[0];
+        let put = [as_node_key.as_str(), "put", "k", "v", "--level", "all"];
+        wait_until("all nodes store a write", WAIT_TIMEOUT, || {
+            match run_with_node_certificate(first, first, &put) {
+                (0, ..) => Ok(()),
+                failed => Err(failed),
+            }
+        });
+        sole_bootstrap_node(&cluster);
+    }
+}
+
+#[test]
+fn status_names_a_member_without_key_until_it_has_one() {
+    let mut cluster = Cluster::prepare(2, &["--partitions=8", "--replication-factor=2"]);
+    let key_flag = write_key_file(&cluster, '7');
+    cluster.nodes[1].spec.arguments.push(key_flag);
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.wait_until_formed();
+    let wait_for_status = |node: &NodeProcess, is_mixed: bool| {
+        wait_until("the status shows whether encryption is mixed", WAIT_TIMEOUT, || {
+            let (code, out, _) = run_coterie_cli(node, &["status", "--output", "json"]);
+            let names_n1 = out.lines().any(|line| {
+                line.contains("node n1") && line.contains("encryption-key-file is not set on that")
+            });
+            let has_condition = out.contains("settings_mismatch");
+            let matches = code == 0 && names_n1 == is_mixed && has_condition == is_mixed;
+            if matches { Ok(()) } else { Err(out) }
+        });
+    };
+    wait_for_status(&cluster.nodes[0], true);
+
+    let other_key_flag = write_key_file(&cluster, '8');
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].spec.arguments.push(other_key_flag);
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    wait_for_status(&cluster.nodes[0], false);
 }
 
 #[track_caller]

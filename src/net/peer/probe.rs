@@ -6,10 +6,10 @@
 //! authenticates the status and the claim, each with an HMAC-SHA256 that includes the caller's nonce.
 //! Neither can be decoded as the other, so their tags are not interchangeable.
 //!
-//! The status contains a new node's ID and vote, or a member's ID, cluster ID, client address and
-//! CA fingerprint. The join token itself is sent only over TLS. Someone who has the generated
-//! token, or responds at the addresses of two missing seeds, can cause a false `second_cluster`
-//! alert, but no outage.
+//! The status contains a new node's ID, its vote and whether it encrypts its data, or a member's
+//! ID, cluster ID, client address and CA fingerprint. The join token itself is sent only over TLS.
+//! Someone who has the generated token, or responds at the addresses of two missing seeds, can
+//! cause a false `second_cluster` alert, but no outage.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -41,7 +41,14 @@ pub(super) const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedStatus {
     /// The seed belongs to no cluster.
-    New(Ballot),
+    New {
+        /// The seed's election state.
+        #[serde(flatten)]
+        ballot: Ballot,
+        /// Whether the seed encrypts its data directory. Version 0.1.0 does not report it.
+        #[serde(default)]
+        encrypts_data: bool,
+    },
     /// The seed belongs to a cluster, or has a certificate with which to join one.
     InCluster {
         /// The fingerprint of the cluster's built-in CA, if it has one.
@@ -79,7 +86,7 @@ pub async fn probe_seed(
     let response = with_seed_timeout(&seed, timeout, call).await?;
     match response {
         None => Err(SeedError::WrongToken { seed }),
-        Some((SeedStatus::New(_), true)) if is_insecure => Err(SeedError::RequiresTls { seed }),
+        Some((SeedStatus::New { .. }, true)) if is_insecure => Err(SeedError::RequiresTls { seed }),
         Some((status, _)) => Ok(status),
     }
 }
@@ -188,11 +195,24 @@ mod tests {
     }
 
     #[test]
+    fn status_of_a_new_seed_is_compatible_with_a_bare_ballot() {
+        let ballot = Ballot { node: NodeId(u64::MAX), vote: Some(NodeId(1)) };
+        let bare = serde_json::json!({ "New": ballot }).to_string();
+        let status: SeedStatus = serde_json::from_str(&bare).unwrap();
+        assert_eq!(status, SeedStatus::New { ballot, encrypts_data: false });
+        let encoded = serde_json::to_value(status).unwrap();
+        assert_eq!(serde_json::from_str::<Ballot>(&encoded["New"].to_string()).unwrap(), ballot);
+    }
+
+    #[test]
     fn forged_modified_and_replayed_replies_are_rejected() {
         let token = GeneratedToken { secret: [1; 32] };
         let other_token = GeneratedToken { secret: [2; 32] };
         let nonce = [3; NONCE_BYTES];
-        let status = |vote| SeedStatus::New(Ballot { node: NodeId(2), vote });
+        let status = |vote| SeedStatus::New {
+            ballot: Ballot { node: NodeId(2), vote },
+            encrypts_data: true,
+        };
         let reply = |vote, token| encode_reply(status(vote), &nonce, token).unwrap();
         let genuine = reply(None, Some(&token));
         assert!(is_authentic(&genuine, &nonce, &token));

@@ -23,6 +23,7 @@ use tokio::net::{UdpSocket, lookup_host};
 use crate::config::{AdvertiseSource, Config};
 use crate::context::env::{Env, run_blocking};
 use crate::context::identity::IdentityStore;
+use crate::replica::encryption::ENCRYPTION_KEY_REQUIRED;
 
 /// Timeout of a request to one seed.
 pub(super) const SEED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -181,7 +182,15 @@ impl SeedPoller<'_> {
                 Ok(SeedStatus::InCluster { ca_fingerprint, client_address }) => {
                     found.push(ClusterSeed { peer_address, client_address, ca_fingerprint });
                 }
-                Ok(SeedStatus::New(ballot)) => {
+                // This node could win, and store the CA key and its replicas in plaintext. Treating
+                // the seed as missing stops it from voting, and leaves all earlier votes valid.
+                Ok(SeedStatus::New { encrypts_data: true, .. })
+                    if self.config.requires_unencrypted_cluster() =>
+                {
+                    let ballot = Err(format!("{seed}: {ENCRYPTION_KEY_REQUIRED}"));
+                    ballots.push(SeedBallot { seed, ballot });
+                }
+                Ok(SeedStatus::New { ballot, .. }) => {
                     ballots.push(SeedBallot { seed, ballot: Ok(ballot) })
                 }
                 Err(error) => ballots.push(SeedBallot { seed, ballot: Err(error.to_string()) }),

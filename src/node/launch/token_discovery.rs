@@ -57,6 +57,7 @@ impl UnopenedNode<'_> {
             identity: Arc::clone(identity),
             token: token.clone(),
             claims: Arc::clone(&claims),
+            encrypts_data: config.encryption_key_file.is_some(),
         };
         let server = PeerServer::new(Arc::new(responder));
         let poller = SeedPoller {
@@ -101,6 +102,7 @@ struct ProbeResponder {
     identity: Arc<IdentityStore>,
     token: GeneratedToken,
     claims: Arc<ClaimInbox>,
+    encrypts_data: bool,
 }
 
 impl ClusterInfoProvider for ProbeResponder {
@@ -109,7 +111,8 @@ impl ClusterInfoProvider for ProbeResponder {
     }
 
     fn seed_status(&self) -> Option<SeedStatus> {
-        self.identity.get().ballot().map(SeedStatus::New)
+        let ballot = self.identity.get().ballot()?;
+        Some(SeedStatus::New { ballot, encrypts_data: self.encrypts_data })
     }
 
     fn requires_tls(&self) -> bool {

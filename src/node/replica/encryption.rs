@@ -30,7 +30,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const ENCRYPTION_SCOPE: &str =
     "values and collection elements are encrypted, but key names, sizes and times are not";
 
-/// Why a new node without an encryption key cannot join through a member that has one.
+/// Why a new node without an encryption key cannot join or form a cluster with a node that has one.
 pub(crate) const ENCRYPTION_KEY_REQUIRED: &str = "the cluster encrypts its data at rest, but this node has no encryption key; start it with \
      --encryption-key-file, or with --allow-unencrypted to store the cluster's data and keys in \
      plaintext";
