@@ -20,6 +20,8 @@ use crate::workloads::{Workloads, is_large_run};
 
 /// The workload name under which failed commands are recorded.
 pub(crate) const OPERATOR: &str = "operator";
+/// The directory that the word `SCRATCH` in a command stands for.
+pub(crate) const SCRATCH_DIRECTORY: &str = "scratch-backups";
 
 const INITIAL_MEMBERS: usize = 4;
 /// The time for one command in a large run, where it may have to move all cold data.
@@ -121,7 +123,8 @@ impl<'a> Operator<'a> {
     /// Runs `coterie` with the words of `line`, and returns its exit code, stdout and stderr.
     ///
     /// Unless `line` has other options, it connects to the members as the administrator. Paths are
-    /// relative to the directory of the run, and `BACKUPS` is the backup destination.
+    /// relative to the directory of the run. `BACKUPS` is the shared backup destination, and
+    /// `SCRATCH` is one that an action creates and removes.
     pub(crate) fn execute(&self, line: &str, input: &str) -> (i32, String, String) {
         let mut command = coterie_command();
         command.current_dir(&self.cluster.dir);
@@ -134,6 +137,7 @@ impl<'a> Operator<'a> {
         for word in line.split_whitespace() {
             match word {
                 "BACKUPS" => command.arg(self.cluster.dir.join("backups")),
+                "SCRATCH" => command.arg(self.cluster.dir.join(SCRATCH_DIRECTORY)),
                 "''" => command.arg(""),
                 _ => command.arg(word),
             };
@@ -310,6 +314,15 @@ impl<'a> Operator<'a> {
 
     pub(crate) fn drop_keyspace(&self, name: &str) -> Result<()> {
         self.run_once(&format!("keyspace drop {name} --purge --yes"), "does not exist")
+    }
+
+    /// Frees the space of replaced keyspaces, which would otherwise count as growth.
+    pub(crate) fn purge_trash(&self) -> Result<()> {
+        let list = self.run_json("keyspace list --trash")?;
+        for keyspace in list["trash"].as_array().context("the output lacks the trash")? {
+            self.drop_keyspace(keyspace["name"].as_str().context("a keyspace has no name")?)?;
+        }
+        Ok(())
     }
 
     /// Runs `procedure`, which may discard the writes that `rollback` describes.

@@ -81,7 +81,7 @@ pub(super) fn restore_keyspace(operator: &mut Operator) -> Result<()> {
     operator.roll_back(rollback_of(keyspace, period.start), |operator| {
         if let Some(flag) = flag {
             operator.run(&format!("{restore} {flag}"))?;
-            return purge_trash(operator);
+            return operator.purge_trash();
         }
         operator.drop_keyspace(keyspace)?;
         operator.run_once(&restore, "already exists")
@@ -90,10 +90,20 @@ pub(super) fn restore_keyspace(operator: &mut Operator) -> Result<()> {
 
 /// Changes the number of shards of the bank, which loses no write.
 pub(super) fn reshard(operator: &mut Operator) -> Result<()> {
-    let shards = operator.rng.pick(&[2, 4, 8]);
+    let current = operator.run_json("keyspace list bank")?["shards"].as_u64();
+    let current = current.context("the bank has no number of shards")?;
+    // A change to the current number would do nothing.
+    let mut counts: Vec<u64> = vec![2, 4, 8];
+    counts.retain(|count| *count != current);
+    let shards = operator.rng.pick(&counts);
     operator.roll_back(rollback_of("bank", OPEN_END), |operator| {
         operator.run(&format!("keyspace alter bank --shards {shards} --yes"))?;
-        purge_trash(operator)
+        operator.wait_for("the bank has its new shards", || {
+            let actual = operator.run_json("keyspace list bank")?["shards"].as_u64();
+            ensure!(actual == Some(shards), "it has {actual:?} instead of {shards}");
+            Ok(())
+        })?;
+        operator.purge_trash()
     })
 }
 
@@ -108,13 +118,6 @@ pub(super) fn drop_and_undrop(operator: &mut Operator) -> Result<()> {
 
 fn rollback_of(keyspace: &str, kept_before: Duration) -> Rollback {
     Rollback { keyspace: Some(keyspace.to_owned()), is_atomic: true, ..Rollback::to(kept_before) }
-}
-
-/// Frees the space of replaced keyspaces, which would otherwise count as growth.
-fn purge_trash(operator: &Operator) -> Result<()> {
-    let trash = operator.run_json("keyspace list --trash")?;
-    let mut names = elements(&trash["keyspaces"]).iter().filter_map(|it| it["name"].as_str());
-    names.try_for_each(|name| operator.drop_keyspace(name))
 }
 
 /// Loses all nodes, and restores into a new cluster at the same addresses.

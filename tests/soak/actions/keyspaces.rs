@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::access::REGIONS;
 use crate::actions::membership::pick_redundant_member;
+use crate::machine::Machine;
 use crate::operator::Operator;
 use crate::workloads::KEYSPACES;
 
@@ -16,7 +17,7 @@ pub(super) fn change_replicas(operator: &mut Operator) -> Result<()> {
     let (keyspace, flags) = operator.rng.pick(KEYSPACES);
     let counts = REGIONS.map(|region| format!("{region}={}", 1 + u8::from(region == large_region)));
     let mut change = format!("--replicas {} --quota 1GiB --limit-bytes 1GiB", counts.join(","));
-    let mut reversal = "-n 3 --quota 0 --limit-bytes 0".to_owned();
+    let mut reversal = format!("--replicas {}=1 --quota 0 --limit-bytes 0", REGIONS.join("=1,"));
     if flags.iter().any(|flag| flag.ends_with("strong")) {
         change += &format!(" --leader-region {}", operator.rng.pick(&REGIONS));
         reversal += " --leader-region ''";
@@ -27,7 +28,12 @@ pub(super) fn change_replicas(operator: &mut Operator) -> Result<()> {
         operator.run(&format!("keyspace alter {keyspace} {flags}"))?;
         operator.run("cluster transfers --watch")?;
     }
-    Ok(())
+    // Removing the replicas per region needs `--force`, which also skips the checks that protect
+    // reads. This step therefore keeps N, R and W, and must not race with a fault.
+    let _claims: Vec<_> = operator.cluster.machines.iter().map(Machine::claim).collect();
+    operator.wait_until_healthy()?;
+    operator.run(&format!("keyspace alter {keyspace} -n 3 --force"))?;
+    operator.run("cluster transfers --watch").map(drop)
 }
 
 /// Passes keys through a new keyspace of each mode, and checks that they stay the same.

@@ -8,6 +8,7 @@ mod keyspaces;
 mod maintenance;
 mod membership;
 mod recovery;
+mod restore_to_time;
 mod security;
 
 use anyhow::Result;
@@ -77,6 +78,7 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("schedule-backups", backups::schedule).steady(),
     procedure("restore-copy", backups::restore_copy),
     procedure("restore-keyspace", backups::restore_keyspace),
+    procedure("restore-to-time", restore_to_time::run),
     procedure("reshard", backups::reshard),
     procedure("undrop", backups::drop_and_undrop),
     exclusive("restore-cluster", backups::restore_cluster),
