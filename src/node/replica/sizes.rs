@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::{
     Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Row, RowData, Timestamp, Version,
@@ -323,17 +324,19 @@ impl SizeEstimator {
         if counted.1.keys > 0 {
             return counted;
         }
-        let estimates = keyspaces.get(&id).cloned();
         let changed = ownership.replica.committer.changed_rows.lock();
         let locations = (id, PartitionId(0))..=(id, PartitionId(u16::MAX));
         let changes = changed.by_partition.range(locations);
         let changes: Vec<_> = changes.map(|(location, it)| (location.1, *it)).collect();
         drop(changed);
+        if changes.is_empty() {
+            return keyspaces.get(&id).map_or(counted, |it| it.size_with_unscanned_values(id));
+        }
+        let estimates = keyspaces.get(&id).cloned();
         drop(keyspaces);
 
         let mut estimates = match estimates {
             Some(estimates) => estimates,
-            None if changes.is_empty() => return counted,
             // The keyspace was created after the last step of the background task.
             None => {
                 let local = local_partitions(&ownership.topology.load(), ownership.local_id, id);
@@ -435,9 +438,13 @@ impl SizeEstimator {
 
 /// Returns the partitions or shards of the keyspace `id` that `node` stores.
 fn local_partitions(topology: &Topology, node: NodeId, id: KeyspaceId) -> BTreeSet<PartitionId> {
-    let partitions = topology.partitions_owned_by(node).map(|(location, ..)| location);
+    if let Some(placement) = topology.placement(id) {
+        let owners = |partition| placement.rings_for_writes(partition).current.primaries(partition);
+        let partitions = partition_ids(topology.ring.partition_count());
+        return partitions.filter(|partition| owners(*partition).contains(&node)).collect();
+    }
     let groups = topology.state.groups().iter().filter(|(_, it)| it.replica_on(node).is_some());
-    let locations = partitions.chain(groups.map(|(group, _)| group.data_location()));
+    let locations = groups.map(|(group, _)| group.data_location());
     locations.filter(|location| location.0 == id).map(|location| location.1).collect()
 }
 

@@ -186,6 +186,13 @@ impl KeyspaceEstimates {
             unscanned.keys += changes.values;
             unscanned.bytes += changes.bytes.saturating_sub(overhead_bytes);
         }
+        // Many tombstones can postpone the next scan of a quorum keyspace, as in a drained queue.
+        if let Some(unscanned) = self.unscanned.get_mut(&partition).filter(|_| !self.is_strong) {
+            unscanned.keys = unscanned.keys.saturating_sub(changes.rows - changes.values);
+            if unscanned.keys == 0 {
+                self.unscanned.remove(&partition);
+            }
+        }
         self.written_bytes += changes.bytes;
         self.changed_at = now;
         self.is_expiry_round = false;
@@ -593,8 +600,8 @@ mod tests {
         let keys = |estimates: &KeyspaceEstimates| estimates.size_with_unscanned_values(ID).1.keys;
         let mut estimates = counted(0);
         write(&mut estimates, 0, 30);
-        delete(&mut estimates, 30, 20);
-        assert_eq!(keys(&estimates), 30);
+        delete(&mut estimates, 10, 20);
+        assert_eq!(keys(&estimates), 20);
         assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 1);
         count_next(&mut estimates, 0);
         assert_eq!(keys(&estimates), 0);
