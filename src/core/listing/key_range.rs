@@ -19,6 +19,7 @@ pub enum Direction {
 
 impl Direction {
     /// Compares two keys. The key that is read first is the lesser one.
+    #[inline]
     pub fn compare(self, left: &Key, right: &Key) -> Ordering {
         match self {
             Direction::Forward => left.cmp(right),
@@ -33,6 +34,7 @@ impl Direction {
 
     /// Returns whether `key` is read no later than `last`. A `last` of `None` is the end of the
     /// range.
+    #[inline]
     pub fn is_within(self, key: &Key, last: Option<&Key>) -> bool {
         last.is_none_or(|last| self.compare(key, last).is_le())
     }

@@ -11,7 +11,8 @@
 //! * Once it has enough candidate rows, it limits further reads to the keys up to the last
 //!   candidate. It also discards the rows that better candidates displace, which bounds its memory.
 
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
 
 use crate::listing::{Direction, ListRange, MAX_LIST_ROWS, Page};
 use crate::types::Key;
@@ -35,6 +36,35 @@ enum SourceState {
     Exhausted,
 }
 
+/// A row that may be in the page. The one that is listed last is the greatest.
+#[derive(Clone, Debug)]
+struct Candidate<T> {
+    key: Key,
+    direction: Direction,
+    /// Boxed, because sorting moves a candidate many times.
+    row: Box<T>,
+}
+
+impl<T> Ord for Candidate<T> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.direction.compare(&self.key, &other.key)
+    }
+}
+
+impl<T> PartialOrd for Candidate<T> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<T> PartialEq for Candidate<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.key == other.key
+    }
+}
+
+impl<T> Eq for Candidate<T> {}
+
 /// Assembles one page of a listing from the pages of its sources.
 #[derive(Clone, Debug)]
 pub struct PageBuilder<T> {
@@ -43,7 +73,7 @@ pub struct PageBuilder<T> {
     row_bytes: fn(&T) -> usize,
     sources: Vec<SourceState>,
     /// The first rows among those that have been read, within the limits of the page.
-    candidates: BTreeMap<Key, T>,
+    candidates: BinaryHeap<Candidate<T>>,
     candidate_bytes: usize,
     /// Whether rows after the last candidate have been discarded or excluded from a read.
     is_truncated: bool,
@@ -60,7 +90,7 @@ impl<T> PageBuilder<T> {
             range: ListRange { max_rows, max_bytes, ..range },
             row_bytes,
             sources: vec![SourceState::Unread; sources],
-            candidates: BTreeMap::new(),
+            candidates: BinaryHeap::new(),
             candidate_bytes: 0,
             is_truncated: false,
         }
@@ -93,7 +123,8 @@ impl<T> PageBuilder<T> {
                 read.keys = read.keys.after(reached, direction);
                 // The source can fill the free part of the page, and displace later candidates.
                 let free = max_rows as usize - self.candidates.len();
-                let needed = free + read.keys.select(&self.candidates).count();
+                let later = self.candidates.iter().filter(|it| read.keys.contains(&it.key));
+                let needed = free + later.count();
                 let growth = GROWTH_FACTOR.saturating_pow(*reads);
                 let rows = read.max_rows.min(needed as u32).saturating_mul(growth);
                 read.max_rows = rows.min(max_rows.max(MAX_LIST_ROWS));
@@ -120,12 +151,14 @@ impl<T> PageBuilder<T> {
         };
         let row_bytes = |(key, row): &(Key, T)| key.as_bytes().len() + (self.row_bytes)(row);
         self.candidate_bytes += page.rows.iter().map(row_bytes).sum::<usize>();
-        if self.candidates.is_empty() {
-            // Unlike insertions, this takes linear time.
-            self.candidates = BTreeMap::from_iter(page.rows);
-        } else {
-            self.candidates.extend(page.rows);
-        }
+        // In reverse, the rows of one source are already a heap, and stay sorted.
+        let direction = self.range.direction;
+        let rows = page.rows.into_iter().rev();
+        self.candidates.extend(rows.map(|(key, row)| Candidate {
+            key,
+            direction,
+            row: Box::new(row),
+        }));
         self.discard_excess_candidates();
     }
 
@@ -153,9 +186,10 @@ impl<T> PageBuilder<T> {
             SourceState::Unread | SourceState::Exhausted => None,
         });
         let reached = direction.first_of(ends.chain(last));
-        let rows = direction.iterate(self.candidates.into_iter());
-        let rows = rows.take_while(|(key, _)| direction.is_within(key, reached.as_ref())).collect();
-        Page { rows, reached }
+        let mut candidates = self.candidates.into_vec();
+        candidates.retain(|it| direction.is_within(&it.key, reached.as_ref()));
+        candidates.sort_unstable();
+        Page { rows: candidates.into_iter().map(|it| (it.key, *it.row)).collect(), reached }
     }
 
     /// Returns the key of the last candidate, if the candidates fill the page. No later key can
@@ -163,28 +197,19 @@ impl<T> PageBuilder<T> {
     fn last_key_if_full(&self) -> Option<&Key> {
         let is_full = self.candidates.len() >= self.range.max_rows as usize
             || self.candidate_bytes >= self.range.max_bytes as usize;
-        let last = match self.range.direction {
-            Direction::Forward => self.candidates.last_key_value(),
-            Direction::Reverse => self.candidates.first_key_value(),
-        };
-        last.filter(|_| is_full).map(|(key, _)| key)
+        self.candidates.peek().filter(|_| is_full).map(|last| &last.key)
     }
 
     /// Discards the last candidates for as long as the others fill the page.
     fn discard_excess_candidates(&mut self) {
-        loop {
+        while let Some(last) = self.candidates.peek() {
             let has_excess_rows = self.candidates.len() > self.range.max_rows as usize;
-            let last = match self.range.direction {
-                Direction::Forward => self.candidates.last_entry(),
-                Direction::Reverse => self.candidates.first_entry(),
-            };
-            let Some(last) = last else { return };
-            let last_bytes = last.key().as_bytes().len() + (self.row_bytes)(last.get());
+            let last_bytes = last.key.as_bytes().len() + (self.row_bytes)(&last.row);
             let other_bytes = self.candidate_bytes - last_bytes;
             if !has_excess_rows && other_bytes < self.range.max_bytes as usize {
                 return;
             }
-            last.remove();
+            self.candidates.pop();
             self.candidate_bytes = other_bytes;
             self.is_truncated = true;
         }
@@ -193,6 +218,8 @@ impl<T> PageBuilder<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
