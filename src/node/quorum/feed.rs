@@ -410,13 +410,23 @@ impl PageRead {
         };
         let permits = partitions.iter().map(|partition| self.permits[partition]);
         let partitions = Vec::from_iter(permits.map(|it| it.location_for(&[Operation::Feed]).1));
-        let page = store.list(target.keyspace, &partitions, &range)?;
-        let rows = page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record));
-        let rows = Vec::from_iter(rows);
-        self.reached = page.reached;
-        let is_known = known.is_some_and(|known| known.digest == digest_of_rows(&rows));
-        plant!(SnapshotOmitsDifferentRows, let is_known = known.is_some());
-        Ok(if is_known { Vec::new() } else { rows })
+        let mut read = |range: &ListRange| -> Result<Vec<ChangedRow>, StoreError> {
+            let page = store.list(target.keyspace, &partitions, range)?;
+            self.reached = page.reached;
+            Ok(page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record)).collect())
+        };
+        let is_known =
+            |rows: &[ChangedRow]| known.is_some_and(|it| it.digest == digest_of_rows(rows));
+        if known.is_some() {
+            // The digest needs no values, so the key index can provide its rows.
+            let heads = read(&ListRange { keys_only: true, ..range.clone() })?;
+            plant!(SnapshotOmitsDifferentRows, return Ok(Vec::new()));
+            if is_known(&heads) {
+                return Ok(Vec::new());
+            }
+        }
+        let rows = read(&range)?;
+        Ok(if is_known(&rows) { Vec::new() } else { rows })
     }
 
     /// Returns the rows for the next entries of the log, and advances the position past them.
