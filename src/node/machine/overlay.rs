@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use coterie_core::collection::ValueKind;
-use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::applied_state::AppliedState;
@@ -23,8 +23,8 @@ use coterie_storage::store::{Store, StoreError};
 use crate::machine::fetch::FetchTracker;
 use crate::replica::group_rows::GroupError;
 
-/// Removing rows one by one rebalances the B-tree each time. From this size, allocating a new tree
-/// is the cheaper way to remove all of them.
+/// Adding or removing rows one by one rebalances the B-tree each time. From this number of rows,
+/// building a new tree is cheaper.
 const MIN_ROWS_TO_REPLACE: usize = 64;
 
 /// An in-memory layer over the store. The layer holds the most recently applied rows of one Raft
@@ -51,8 +51,11 @@ impl RowOverlay {
 
     pub(crate) fn insert_rows(&mut self, rows: &[Row]) {
         let overlay = Arc::make_mut(&mut self.rows);
-        for row in rows {
-            overlay.insert((row.keyspace, row.key.clone()), row.record.clone());
+        let entries = rows.iter().map(|row| ((row.keyspace, row.key.clone()), row.record.clone()));
+        if rows.len() >= MIN_ROWS_TO_REPLACE.max(overlay.len()) {
+            overlay.append(&mut entries.collect());
+        } else {
+            overlay.extend(entries);
         }
     }
 
@@ -116,7 +119,8 @@ impl RowOverlay {
         stored: ListPage,
         applied: &AppliedState,
     ) -> Result<GroupResponse, StoredValueError> {
-        let ListPage { rows, reached } = self.merge_into_page(keyspace, range, stored);
+        let newer = self.rows_in(keyspace, &range.keys);
+        let ListPage { rows, reached } = merge_newer_rows(newer, range.direction, stored);
         let mut page = ListPage { rows: Vec::with_capacity(rows.len()), reached };
         let mut kinds = BTreeMap::new();
         for (key, record) in rows {
@@ -137,30 +141,28 @@ impl RowOverlay {
         Ok(GroupResponse::Listed { page, kinds })
     }
 
-    /// Adds the overlay's rows up to the end of `page`. They replace the stored rows of their keys.
-    fn merge_into_page(
-        &self,
-        keyspace: KeyspaceId,
-        range: &ListRange,
-        mut page: ListPage,
-    ) -> ListPage {
-        let direction = range.direction;
-        let newer = direction.iterate(self.rows_in(keyspace, &range.keys));
-        let newer = newer.take_while(|(key, _)| direction.is_within(key, page.reached.as_ref()));
-        let mut rows: Vec<_> = newer.map(|(key, record)| (key.clone(), record.clone())).collect();
-        if !rows.is_empty() {
-            rows.append(&mut page.rows);
-            // The sort is stable, so the overlay's row of a key is the first, which is kept.
-            rows.sort_by(|(left, _), (right, _)| direction.compare(left, right));
-            rows.dedup_by(|(left, _), (right, _)| left == right);
-            page.rows = rows;
-        }
-        page
-    }
-
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&RowData> {
         self.rows.get(&(keyspace, key.clone()))
     }
+}
+
+/// Adds the ascending rows in `newer`, up to the end of `page`. They replace the rows of their keys.
+pub(super) fn merge_newer_rows<'a>(
+    newer: impl DoubleEndedIterator<Item = (&'a Key, &'a RowData)>,
+    direction: Direction,
+    mut page: ListPage,
+) -> ListPage {
+    let newer = direction.iterate(newer);
+    let newer = newer.take_while(|(key, _)| direction.is_within(key, page.reached.as_ref()));
+    let mut rows: Vec<_> = newer.map(|(key, record)| (key.clone(), record.clone())).collect();
+    if !rows.is_empty() {
+        rows.append(&mut page.rows);
+        // The sort is stable, so the newer row of a key is the first, which is kept.
+        rows.sort_by(|(left, _), (right, _)| direction.compare(left, right));
+        rows.dedup_by(|(left, _), (right, _)| left == right);
+        page.rows = rows;
+    }
+    page
 }
 
 /// A read-only view of a Raft group's current rows. It combines the in-memory overlay, the rows

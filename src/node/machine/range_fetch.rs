@@ -13,6 +13,8 @@ use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, RowData};
 use coterie_storage::store::{Store, StoreError};
 
+use crate::machine::overlay::merge_newer_rows;
+
 /// The maximum number of rows that are read from the store at a time.
 const PAGE_ROWS: u32 = 256;
 /// The size at which a page that is read from the store ends.
@@ -60,11 +62,8 @@ impl RangeToFetch {
         };
         loop {
             let page = store.list_shard_values(group.location_of(group.keyspace), &range)?;
-            let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
-            let is_in_page = |key| Direction::Forward.is_within(key, page.reached.as_ref());
-            let newer = range.keys.select(&self.overlay).take_while(|(key, _)| is_in_page(*key));
-            rows.extend(newer.map(|(key, record)| (key.clone(), record.clone())));
-            for (key, record) in rows {
+            let page = merge_newer_rows(range.keys.select(&self.overlay), Direction::Forward, page);
+            for (key, record) in page.rows {
                 let Ok(stored) = StoredValue::from_record(&record) else { return Ok(Err(key)) };
                 batch.add_row(key, stored);
             }
