@@ -200,13 +200,15 @@ pub(super) async fn scan(site: &mut Site, is_balanced: bool) -> Result<Duration>
     Ok(total)
 }
 
+/// Flushes the keys, and loads them again. The load comes last, so that its background work ends
+/// before the next turn.
 pub(super) async fn flush(site: &mut Site) -> Result<Duration> {
+    let elapsed = run(site, "FLUSHDB", Expected::Written("OK")).await?;
+    run(site, "DBSIZE", Expected::One("0")).await?;
     if site.endpoint.product == Product::Valkey {
         load_strings(site).await?;
     } else {
         site.endpoint.load(&site.keys).await?;
     }
-    let elapsed = run(site, "FLUSHDB", Expected::Written("OK")).await?;
-    run(site, "DBSIZE", Expected::One("0")).await?;
     Ok(elapsed)
 }

@@ -10,7 +10,7 @@ use crate::compare::breadth::redis::Expected::{Each, One, Written};
 use crate::compare::breadth::report::{Growth, Row};
 use crate::compare::breadth::site::{Interface, Site};
 use crate::compare::breadth::testbed::Data::{
-    self, Emptied, Feed, Fields, LargeRows, List, NoCluster, Queue, Rows, Scratch, SortedSet,
+    self, Feed, Fields, LargeRows, List, NoCluster, Queue, Rows, Scratch, SortedSet,
 };
 use crate::compare::breadth::{cli, membership, python, redis, store, updates, watch};
 use crate::compare::plan::{KeyspaceKind, Product};
@@ -264,7 +264,7 @@ fn redis_operations() -> Vec<Operation> {
     let on_all_keys = [
         linear("`KEYS`", 100_000, Rows, command!("KEYS *", Each(1))),
         linear("`DBSIZE`", 100_000, Rows, command!("DBSIZE", One("$size"))),
-        linear("`FLUSHDB`", 100_000, Emptied, work!(redis::flush)),
+        linear("`FLUSHDB`", 100_000, Rows, work!(redis::flush)),
     ];
     let mut all = Vec::new();
     all.extend(in_all_modes.map(|operation| operation.only(ALL_MODES)));

@@ -29,8 +29,6 @@ pub(super) enum Data {
     NoCluster,
     /// Only what operations write under new prefixes.
     Scratch,
-    /// Nothing, because the operation empties the whole keyspace.
-    Emptied,
     /// Keys with values of 100 bytes.
     Rows,
     /// The same, with a change feed.
@@ -197,7 +195,7 @@ async fn load(site: &mut Site, mode: Option<KeyspaceKind>, data: Data) -> Result
         _ => {}
     }
     match data {
-        Data::NoCluster | Data::Scratch | Data::Emptied => Ok(()),
+        Data::NoCluster | Data::Scratch => Ok(()),
         Data::Rows | Data::Feed | Data::LargeRows if site.endpoint.product == Product::Valkey => {
             redis::load_strings(site).await
         }
