@@ -225,11 +225,11 @@ fn status_names_a_member_without_key_until_it_has_one() {
     cluster.wait_until_formed();
     let wait_for_status = |node: &NodeProcess, is_mixed: bool| {
         wait_until("the status shows whether encryption is mixed", WAIT_TIMEOUT, || {
-            let (code, out, _) = run_coterie_cli(node, &["status", "--output", "json"]);
-            let names_n1 = out.lines().any(|line| {
-                line.contains("node n1") && line.contains("encryption-key-file is not set on that")
-            });
-            let has_condition = out.contains("settings_mismatch");
+            let (_, json, _) = run_coterie_cli(node, &["status", "--output", "json"]);
+            let has_condition = json.contains("settings_mismatch");
+            let (code, out, _) = run_coterie_cli(node, &["status"]);
+            let out = Vec::from_iter(out.split_whitespace()).join(" ");
+            let names_n1 = out.contains("n2: node n1") && out.contains("file is not set on that");
             let matches = code == 0 && names_n1 == is_mixed && has_condition == is_mixed;
             if matches { Ok(()) } else { Err(out) }
         });
