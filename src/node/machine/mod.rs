@@ -7,6 +7,7 @@ pub(crate) mod feed;
 pub(crate) mod fetch;
 pub(crate) mod hash_read;
 pub(crate) mod keys_read;
+mod newer_rows;
 pub(crate) mod overlay;
 pub(crate) mod pending;
 pub(crate) mod range_fetch;

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use coterie_core::collection::ValueKind;
-use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::applied_state::AppliedState;
@@ -21,6 +21,7 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, Revision, Row, RowData};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::machine::fetch::FetchTracker;
+use crate::machine::newer_rows::merge_newer_rows;
 use crate::replica::group_rows::GroupError;
 
 /// Adding or removing rows one by one rebalances the B-tree each time. From this number of rows,
@@ -144,25 +145,6 @@ impl RowOverlay {
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&RowData> {
         self.rows.get(&(keyspace, key.clone()))
     }
-}
-
-/// Adds the ascending rows in `newer`, up to the end of `page`. They replace the rows of their keys.
-pub(super) fn merge_newer_rows<'a>(
-    newer: impl DoubleEndedIterator<Item = (&'a Key, &'a RowData)>,
-    direction: Direction,
-    mut page: ListPage,
-) -> ListPage {
-    let newer = direction.iterate(newer);
-    let newer = newer.take_while(|(key, _)| direction.is_within(key, page.reached.as_ref()));
-    let mut rows: Vec<_> = newer.map(|(key, record)| (key.clone(), record.clone())).collect();
-    if !rows.is_empty() {
-        rows.append(&mut page.rows);
-        // The sort is stable, so the newer row of a key is the first, which is kept.
-        rows.sort_by(|(left, _), (right, _)| direction.compare(left, right));
-        rows.dedup_by(|(left, _), (right, _)| left == right);
-        page.rows = rows;
-    }
-    page
 }
 
 /// A read-only view of a Raft group's current rows. It combines the in-memory overlay, the rows

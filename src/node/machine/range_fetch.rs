@@ -13,7 +13,7 @@ use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, RowData};
 use coterie_storage::store::{Store, StoreError};
 
-use crate::machine::overlay::merge_newer_rows;
+use crate::machine::newer_rows::merge_newer_rows;
 
 /// The maximum number of rows that are read from the store at a time.
 const PAGE_ROWS: u32 = 256;
