@@ -14,8 +14,8 @@ use comfy_table::{CellAlignment, Table, presets};
 use coterie_client::Receipt;
 use coterie_core::text::{escape_line, escape_lines};
 use coterie_core::types::{Key, hex};
-use coterie_node::config::units::human_timestamp;
-use coterie_proto::v1::{Consistency, Level};
+use coterie_node::config::units::{human_count, human_size, human_timestamp};
+use coterie_proto::v1::{Consistency, KeyspaceReport, Level};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
@@ -255,6 +255,16 @@ fn format_quorum_details(receipt: &Receipt) -> String {
 pub(crate) fn format_count<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
     let suffix = if number == N::from(1) { "" } else { "s" };
     format!("{number} {noun}{suffix}")
+}
+
+/// Formats a keyspace's number of keys, or a dash if no replica has reported it.
+pub(crate) fn format_key_count(keyspace: &KeyspaceReport) -> String {
+    if keyspace.partitions == 0 { "-".to_owned() } else { human_count(keyspace.key_count as f64) }
+}
+
+/// Formats a keyspace's size, or a dash if no replica has reported it.
+pub(crate) fn format_data_size(keyspace: &KeyspaceReport) -> String {
+    if keyspace.partitions == 0 { "-".to_owned() } else { human_size(keyspace.data_bytes) }
 }
 
 /// Formats a borderless table. A header that starts with `>` right-aligns its column. A header that

@@ -25,7 +25,7 @@ use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::keyboard::Keyboard;
 use crate::cli::keyspace::{format_region_replicas, format_shards};
 use crate::cli::operator::or_dash;
-use crate::cli::output::{self, columns, print_result};
+use crate::cli::output::{self, columns, format_data_size, format_key_count, print_result};
 use crate::cli::signal::StopSignals;
 
 /// The column at which text is wrapped.
@@ -206,8 +206,8 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">REPLICAS" (format_region_replicas(&keyspace.region_replicas).unwrap_or_else(|| keyspace.replicas.to_string())),
         ">R" (keyspace.read_default.as_deref().unwrap_or("-")),
         ">W" (keyspace.write_default.as_deref().unwrap_or("-")),
-        ">KEYS" (human_count(keyspace.key_count as f64)),
-        ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))),
+        ">KEYS" (format_key_count(keyspace)),
+        ">DATA" (format_data_size(keyspace)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))),
         "?>LAG" (format_keyspace_lag(overview, &keyspace.name)));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
     text.push_str(&format_hidden_keyspaces(overview));
@@ -277,7 +277,7 @@ fn format_top_screen(overview: &Overview) -> String {
         ">WRITES/S" (human_count(load_or_default(&keyspace.load).writes_per_second)),
         ">ERRORS/S" (human_count(load_or_default(&keyspace.load).errors_per_second)),
         ">P50" (format_latency(load_or_default(&keyspace.load).p50_us)), ">P99" (format_latency(load_or_default(&keyspace.load).p99_us)),
-        ">KEYS" (human_count(keyspace.key_count as f64)), ">DATA" (human_size(keyspace.data_bytes)));
+        ">KEYS" (format_key_count(keyspace)), ">DATA" (format_data_size(keyspace)));
     text + &format_status_tables(overview, &nodes, &keyspaces)
 }
 

@@ -2,7 +2,7 @@
 
 use coterie_core::cluster::system::lifecycle::HIDDEN_SEPARATOR;
 use coterie_core::text::shell_operand;
-use coterie_node::config::units::{human_count, human_size, human_timestamp};
+use coterie_node::config::units::human_timestamp;
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -107,12 +107,15 @@ pub(crate) async fn check_not_in_trash(cluster: &ClusterEndpoints, name: &str) -
 pub(crate) async fn list_trash(cluster: &ClusterEndpoints) -> Result<()> {
     let overview = cluster.call(v1::OverviewRequest::default()).await?;
     let trash: Vec<&v1::KeyspaceReport> = overview.trash().collect();
-    let json = json_array(&trash, |it| fields!(it => name kind key_count data_bytes purge_at_ms));
+    let json = json_array(&trash, |it| match it.partitions {
+        0 => fields!(it => name kind purge_at_ms),
+        _ => fields!(it => name kind key_count data_bytes purge_at_ms),
+    });
     let text = match trash.is_empty() {
         true => "the trash is empty".to_owned(),
         false => columns!(&trash, keyspace => "NAME" name, "KIND" kind,
-            ">KEYS" (format!("~{}", human_count(keyspace.key_count as f64))),
-            ">DATA" (human_size(keyspace.data_bytes)),
+            ">KEYS" (output::format_key_count(keyspace)),
+            ">DATA" (output::format_data_size(keyspace)),
             "PURGED AT" (human_timestamp(keyspace.purge_at_ms()))),
     };
     print_result(json!({ "trash": json }), text)

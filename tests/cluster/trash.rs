@@ -129,6 +129,32 @@ fn keyspace_that_was_just_filled_does_not_appear_empty() {
 }
 
 #[test]
+fn keyspace_does_not_appear_empty_after_a_restart() {
+    let mut cluster = start(1);
+    let node = &mut cluster.nodes[0];
+    // Counting this keyspace takes several turns, which precede those of the others.
+    run(node, "keyspace create large --mode strong --shards 1");
+    for key in 0..20 {
+        node.put(&format!("/v1/kv/large/k{key}"), &"v".repeat(500_000)).expect_status(200);
+    }
+    for (name, options) in KEYSPACES {
+        run(node, &format!("keyspace create {name} {options}"));
+        node.put(&format!("/v1/kv/{name}/k"), "v").expect_status(200);
+    }
+    node.terminate();
+    node.start();
+    cluster.wait_until_formed();
+    wait_until("the sizes are known", WAIT_TIMEOUT, || {
+        let status = run_for_json(&cluster.nodes[0], "status");
+        let keyspaces = status["keyspaces"].as_array().expect("a list").iter();
+        let filled = keyspaces.filter(|it| it["name"] != "default");
+        let known: Vec<&Value> = filled.filter(|it| it["partitions"].as_u64() > Some(0)).collect();
+        assert!(known.iter().all(|it| it["key_count"].as_u64() > Some(0)), "{known:?}");
+        if known.len() == 3 { Ok(()) } else { Err(status.to_string()) }
+    });
+}
+
+#[test]
 fn keyspace_comes_back_under_another_name_or_replaces_its_successor() {
     let cluster = start(1);
     let node = &cluster.nodes[0];

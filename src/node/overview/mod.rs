@@ -103,7 +103,7 @@ fn sum_keyspaces(
     // replica that reported it, so scale them down to one copy per partition. Lagging replicas
     // make the result too low, so never report less than the largest count from a single node.
     let deduplicate = |sum: KeyspaceReport| {
-        let partitions = sum.shards.unwrap_or(partitions);
+        let partitions = if sum.partitions == 0 { 0 } else { sum.shards.unwrap_or(partitions) };
         let share = f64::from(partitions) / f64::from(sum.partitions.max(1));
         let size = |field: fn(&KeyspaceReport) -> u64| {
             let largest =

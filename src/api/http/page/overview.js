@@ -88,8 +88,8 @@ export function keyspaceTable(keyspaces, convergence) {
     ">Replicas": ({ replicas, region_replicas }) => (region_replicas ? formatRegionReplicas(region_replicas) : replicas),
     ">R": ({ read_default }) => read_default,
     ">W": ({ write_default }) => write_default,
-    ">Keys": ({ key_count }) => formatCount(key_count),
-    ">Data": ({ data_bytes }) => formatSize(data_bytes),
+    ">Keys": ({ partitions, key_count }) => (partitions ? formatCount(key_count) : null),
+    ">Data": ({ partitions, data_bytes }) => (partitions ? formatSize(data_bytes) : null),
     ">Reads/s": ({ load }) => formatCount(load.reads_per_second),
     ">Writes/s": ({ load }) => formatCount(load.writes_per_second),
     ">Errors/s": ({ load }) => formatCount(load.errors_per_second),
@@ -108,8 +108,8 @@ function hiddenKeyspaceCard(keyspaces) {
     Keyspace: ({ name }) => name,
     Kind: ({ kind }) => formatKeyspaceKind(kind),
     State: describe,
-    ">Keys": ({ key_count }) => formatCount(key_count),
-    ">Data": ({ data_bytes }) => formatSize(data_bytes),
+    ">Keys": ({ partitions, key_count }) => (partitions ? formatCount(key_count) : null),
+    ">Data": ({ partitions, data_bytes }) => (partitions ? formatSize(data_bytes) : null),
   }));
 }
 
