@@ -134,12 +134,12 @@ fn keyspace_does_not_appear_empty_after_a_restart() {
     let node = &mut cluster.nodes[0];
     // Counting this keyspace takes several turns, which precede those of the others.
     run(node, "keyspace create large --mode strong --shards 1");
-    for key in 0..20 {
-        node.put(&format!("/v1/kv/large/k{key}"), &"v".repeat(500_000)).expect_status(200);
-    }
     for (name, options) in KEYSPACES {
         run(node, &format!("keyspace create {name} {options}"));
         node.put(&format!("/v1/kv/{name}/k"), "v").expect_status(200);
+    }
+    for key in 0..20 {
+        node.put(&format!("/v1/kv/large/k{key}"), &"v".repeat(500_000)).expect_status(200);
     }
     node.terminate();
     node.start();

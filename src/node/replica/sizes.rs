@@ -16,7 +16,6 @@ mod count;
 mod keyspace;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -92,8 +91,6 @@ pub(crate) struct SizeEstimator {
     keyspaces: Mutex<BTreeMap<KeyspaceId, KeyspaceEstimates>>,
     /// The result of the scan for which callers of [`Self::measure_now`] are waiting.
     measurement: Mutex<Weak<OnceCell<KeyspaceSizes>>>,
-    /// Whether each keyspace that the node started with has had a first scan or saved estimates.
-    has_first_counts: AtomicBool,
 }
 
 impl SizeEstimator {
@@ -135,9 +132,8 @@ impl SizeEstimator {
                 let pause = (env.now().since(now) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
                 next_slice_at = env.now() + pause;
             }
-            if !self.has_first_counts.load(Ordering::Relaxed) {
+            if saves == 1 {
                 self.sample_uncounted_keyspaces(&ownership).await;
-                self.has_first_counts.store(true, Ordering::Relaxed);
             }
             env.sleep_until(env.now() + STEP_INTERVAL).await;
         }
@@ -257,7 +253,7 @@ impl SizeEstimator {
     }
 
     /// Scans one slice of each keyspace in which no key has been found, without pauses. Strong and
-    /// small keyspaces have no saved estimates, and would appear empty until their turn came.
+    /// small keyspaces have no saved estimates, so after a start their sizes are unknown.
     async fn sample_uncounted_keyspaces(self: &Arc<Self>, ownership: &OwnershipCheckedReplica) {
         let sizes = self.sizes_by_keyspace();
         for id in self.counting_keyspaces(None) {
@@ -331,8 +327,8 @@ impl SizeEstimator {
     /// Returns the number of a keyspace's partitions on this node, and the size to show operators.
     ///
     /// A keyspace that was just filled must not appear empty. Until the scans find a key, each value
-    /// that has been written since therefore counts as one. Just after a start the size can be
-    /// unknown, and then covers no partitions. This reads no rows.
+    /// that has been written since therefore counts as one. Without such writes the size is unknown,
+    /// and covers no partitions, until a whole round has confirmed it. This reads no rows.
     pub(crate) fn reported_size(
         &self,
         ownership: &OwnershipCheckedReplica,
@@ -342,9 +338,6 @@ impl SizeEstimator {
         let counted = keyspaces.get(&id).map(|it| it.total_size(id)).unwrap_or_default();
         if counted.1.keys > 0 {
             return counted;
-        }
-        if !self.has_first_counts.load(Ordering::Relaxed) {
-            return Default::default();
         }
         let changed = ownership.replica.committer.changed_rows.lock();
         let locations = (id, PartitionId(0))..=(id, PartitionId(u16::MAX));

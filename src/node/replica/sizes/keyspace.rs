@@ -102,6 +102,8 @@ pub(super) struct KeyspaceEstimates {
     unsaved_bytes: Option<u64>,
     /// Whether a restart would use saved estimates, which must then be kept current.
     has_saved_state: bool,
+    /// Whether a round has been completed, so that a count of zero can be trusted.
+    has_completed_round: bool,
 }
 
 impl KeyspaceEstimates {
@@ -116,6 +118,7 @@ impl KeyspaceEstimates {
         }
         KeyspaceEstimates {
             has_saved_state: state.is_some(),
+            has_completed_round: state.as_ref().is_some_and(|state| state.pending.is_empty()),
             state: state.unwrap_or(SavedEstimates { salvage_generation, ..Default::default() }),
             ..KeyspaceEstimates::default()
         }
@@ -306,6 +309,7 @@ impl KeyspaceEstimates {
         estimate.count = scan.finish();
         self.unscanned.remove(&partition);
         self.state.pending.remove(&partition);
+        self.has_completed_round |= !self.is_counting();
         self.scan = None;
         self.mark_unsaved();
     }
@@ -405,7 +409,8 @@ impl KeyspaceEstimates {
         (partitions, total)
     }
 
-    /// Like [`Self::total_size`], but counts each value that no scan has seen as a new key.
+    /// Like [`Self::total_size`], but counts each value that no scan has seen as a new key. If no
+    /// key is known before the first round ends, the result covers no partitions.
     pub(super) fn size_with_unscanned_values(&self, id: KeyspaceId) -> (u32, DataSize) {
         let (partitions, mut total) = self.total_size(id);
         for (partition, unscanned) in &self.unscanned {
@@ -413,6 +418,9 @@ impl KeyspaceEstimates {
                 total.keys += unscanned.keys;
             }
             total.bytes += unscanned.bytes;
+        }
+        if total.keys == 0 && !self.has_completed_round {
+            return (0, DataSize::default());
         }
         (partitions, total)
     }
