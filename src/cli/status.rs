@@ -196,8 +196,8 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         "?REGION" (or_dash(&node.region)), "ZONE" (or_dash(&node.zone)),
         "VERSION" (report_cell(node, |report| report.binary_version.clone())),
         ">PARTITIONS" partitions,
-        ">KEYS" (report_cell(node, |report| human_count(report.key_count as f64))),
-        ">DATA" (report_cell(node, |report| human_size(report.data_bytes))),
+        ">KEYS" (size_cell(node, |report| human_count(report.key_count as f64))),
+        ">DATA" (size_cell(node, |report| human_size(report.data_bytes))),
         ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
         "?>PENDING HINTS" (size_or_dash(node.hint_bytes, "")),
         ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
@@ -267,7 +267,7 @@ fn format_top_screen(overview: &Overview) -> String {
         ">P50" (load_cell(node, |load| format_latency(load.p50_us))),
         ">P99" (load_cell(node, |load| format_latency(load.p99_us))),
         ">DISK SYNC" (report_cell(node, |report| format_latency(report.disk_sync_us))),
-        ">DATA" (report_cell(node, |report| human_size(report.data_bytes))));
+        ">DATA" (size_cell(node, |report| human_size(report.data_bytes))));
     let mut busiest: Vec<&KeyspaceReport> = overview.keyspaces.iter().collect();
     busiest.sort_by(|a, b| {
         request_rate(&load_or_default(&b.load)).total_cmp(&request_rate(&load_or_default(&a.load)))
@@ -553,6 +553,12 @@ fn format_keyspace_kind(keyspace: &KeyspaceReport) -> String {
 /// Formats a table cell from a member's report. Returns a dash if the member did not respond.
 fn report_cell(node: &Member, format: impl FnOnce(&NodeReport) -> String) -> String {
     node.report.as_ref().map_or_else(|| "-".to_owned(), format)
+}
+
+/// Like [`report_cell`], but also shows a dash while a starting member has not counted any data.
+fn size_cell(node: &Member, format: impl FnOnce(&NodeReport) -> String) -> String {
+    let is_known = |report: &NodeReport| report.is_ready() || report.data_bytes > 0;
+    report_cell(node, |report| if is_known(report) { format(report) } else { "-".to_owned() })
 }
 
 /// Like [`report_cell`], but formats the member's request load.

@@ -106,6 +106,11 @@ pub(crate) async fn check_not_in_trash(cluster: &ClusterEndpoints, name: &str) -
 /// Runs `coterie keyspace list --trash`.
 pub(crate) async fn list_trash(cluster: &ClusterEndpoints) -> Result<()> {
     let overview = cluster.call(v1::OverviewRequest::default()).await?;
+    if overview.quorums.is_none() {
+        let node = &overview.reported_by;
+        let message = format!("{node} is not connected to a cluster; see `coterie status`");
+        return Err(Failure::new(CliExitCode::Unavailable, message));
+    }
     let trash: Vec<&v1::KeyspaceReport> = overview.trash().collect();
     let json = json_array(&trash, |it| match it.partitions {
         0 => fields!(it => name kind purge_at_ms),

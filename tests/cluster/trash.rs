@@ -3,7 +3,9 @@
 use std::thread;
 
 use coterie_proto::v1::{self, put_request};
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::Value;
 use tonic::Code;
 
@@ -152,6 +154,18 @@ fn keyspace_does_not_appear_empty_after_a_restart() {
         assert!(known.iter().all(|it| it["key_count"].as_u64() > Some(0)), "{known:?}");
         if known.len() == 3 { Ok(()) } else { Err(status.to_string()) }
     });
+}
+
+#[test]
+fn node_without_a_cluster_reports_neither_an_empty_trash_nor_zero_keys() {
+    // The seed is never started.
+    let mut cluster = Cluster::prepare(2, &[]);
+    let node = &mut cluster.nodes[1];
+    node.start();
+    wait_until("the node responds", WAIT_TIMEOUT, || node.status().map(drop));
+    run_expecting_failure(node, "keyspace list --trash", "is not connected to a cluster");
+    let (_, status, _) = run_coterie_cli(node, &["status"]);
+    assert!(status.contains("KEYS") && !status.contains(" 0 B"), "{status}");
 }
 
 #[test]
