@@ -1,6 +1,6 @@
 //! Supervises a node's background tasks, its *workers*.
 //!
-//! Every worker has a name, under which [`Workers::reports`] lists its [progress](super::progress)
+//! Every worker has a name, under which [`Workers::reports`] lists its progress
 //! and its last error. Workers that do the same job, for example for different peers, share a name.
 //!
 //! A panic fails the node, which then restarts, because the worker may have left shared state
