@@ -496,7 +496,8 @@ fn print_job_result(progress: &v1::BackupProgress, verb: &str, with_time: bool) 
     let mut text = match progress.bytes {
         0 => format!("{verb} {}", progress.name),
         bytes => {
-            format!("{verb} {}: {} rows, {}", progress.name, progress.row_count, human_size(bytes))
+            let rows = output::format_count(progress.row_count, "row");
+            format!("{verb} {}: {rows}, {}", progress.name, human_size(bytes))
         }
     };
     let times = progress.backup_started_ms.zip(progress.backup_completed_ms);

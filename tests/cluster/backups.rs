@@ -266,7 +266,7 @@ fn resumed_backup_omits_dropped_keyspace() {
     fs::create_dir(destination.join("z")).expect("a directory");
     fs::write(destination.join("z/manifest.json"), "{").expect("written");
     assert!(
-        run_expecting_success(node, &format!("backup verify {path}")).starts_with("read c: 1 rows")
+        run_expecting_success(node, &format!("backup verify {path}")).starts_with("read c: 1 row,")
     );
 }
 

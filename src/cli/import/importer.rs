@@ -233,10 +233,10 @@ impl Importer {
         let keys = self.progress.keys();
         let expired = self.expired;
         drop(self.progress);
-        let summary = match expired {
-            0 => format!("imported {keys} keys"),
-            _ => format!("imported {keys} keys, skipped {}", format_count(expired, "expired key")),
-        };
+        let mut summary = format!("imported {}", format_count(keys, "key"));
+        if expired > 0 {
+            summary += &format!(", skipped {}", format_count(expired, "expired key"));
+        }
         print_result(json!({ "keys": keys, "expired": expired }), summary)
     }
 
