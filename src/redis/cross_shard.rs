@@ -64,11 +64,14 @@ struct LargeValue {
     value: Bytes,
 }
 
+/// How to put the keys of a command or transaction into one shard.
+pub(crate) const TAG_ADVICE: &str = "give its keys the same {tag}";
+
 /// Returns the error for `subject`, such as "the command", whose keys are in several shards.
-pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str) -> RespValue {
+pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str, advice: &str) -> RespValue {
     RespValue::error(format!(
-        "CROSSSLOT {subject} accesses several shards of keyspace {:?}; give its keys the same \
-         {{tag}}, or use a database with one shard",
+        "CROSSSLOT {subject} accesses several shards of keyspace {:?}; {advice}, or use a \
+         database with one shard",
         database.options.keyspace_name()
     ))
 }
@@ -98,7 +101,7 @@ pub(crate) async fn execute(
             }
             CrossShardOperation::SetIfAllAbsent => {
                 let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
-                return Err(reject(cross_slot_error(database, &subject)));
+                return Err(reject(cross_slot_error(database, &subject, TAG_ADVICE)));
             }
         }
         return execute_in_each_shard(database, command, &items).await;

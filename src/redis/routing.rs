@@ -163,7 +163,12 @@ async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValu
 
 fn reject_cross_slot(database: &Database<'_>, unit: &Unit) -> RespValue {
     let subject = if matches!(unit, Unit::Command(_)) { "the command" } else { "the transaction" };
-    database.recorder().reject_unit(unit, cross_shard::cross_slot_error(database, subject))
+    let mut commands = unit.commands().iter().filter_map(|arguments| table::find(&arguments[0]));
+    let advice = match commands.find(|command| matches!(command.keys, KeySpec::Database)) {
+        Some(command) => format!("send {} outside a transaction", command.name.to_uppercase()),
+        None => cross_shard::TAG_ADVICE.to_owned(),
+    };
+    database.recorder().reject_unit(unit, cross_shard::cross_slot_error(database, subject, &advice))
 }
 
 /// Returns the shard that holds all keys of a unit, or `None` if they are in several. A unit without

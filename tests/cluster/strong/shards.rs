@@ -159,6 +159,10 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
     assert_eq!(redis.call("SELECT many"), "+OK");
     let reply = run_multi(&mut redis, |key| format!("SET {key} v"));
     assert!(format!("{reply:?}").contains("CROSSSLOT"), "{reply:?}");
+    assert!(format!("{reply:?}").contains("the same {tag}"), "{reply:?}");
+    // No tag can help a command that accesses all keys.
+    let reply = run_multi(&mut redis, |_| "FLUSHDB".to_owned());
+    assert!(format!("{reply:?}").contains("send FLUSHDB outside a transaction"), "{reply:?}");
 }
 
 #[test]
