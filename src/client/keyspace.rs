@@ -283,8 +283,8 @@ macro_rules! call_option {
     (only_if) => {
         /// Applies the write only if `condition` holds (compare-and-set). Strong keyspaces only.
         ///
-        /// Otherwise the request fails with [`ClientError::ConditionFailed`], which includes the
-        /// current state of the key.
+        /// Otherwise the request fails with [`crate::ClientError::ConditionFailed`], which
+        /// includes the current state of the key.
         pub fn only_if(mut self, condition: impl Into<Option<Condition>>) -> Self {
             let condition: Option<Condition> = condition.into();
             self.call.request.condition = condition.map(Into::into);

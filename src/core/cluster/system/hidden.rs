@@ -42,7 +42,7 @@ impl SystemState {
         self.takeovers().filter_map(|(keyspace, _)| Some(keyspace.fill()?.started_ms)).min()
     }
 
-    /// Returns whether a recent [swap](LifecycleCommand::Swap) had this request ID.
+    /// Returns whether a recent [swap](super::lifecycle::LifecycleCommand::Swap) had this request ID.
     pub fn has_swapped(&self, request_id: u64) -> bool {
         self.keyspace_changed_by(request_id).is_some()
     }
