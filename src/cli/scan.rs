@@ -175,8 +175,10 @@ async fn print_rows(
     }
     result?;
     if conflicts > 0 {
-        let hint = "but only one value is shown for each; use `coterie get` to see all";
-        output::print_diagnostic(format_args!("note: {conflicts} keys have siblings, {hint}"));
+        let keys = output::format_count(conflicts, "key");
+        output::print_diagnostic(format_args!(
+            "note: only one value is shown for {keys} with siblings; use `coterie get` to see all"
+        ));
     }
     Ok(())
 }
