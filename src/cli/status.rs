@@ -221,11 +221,14 @@ fn format_hidden_keyspaces(overview: &Overview) -> String {
     for keyspace in
         overview.hidden_keyspaces.iter().filter(|it| it.is_hidden_as(HiddenReason::Filling))
     {
-        let size = human_size(keyspace.data_bytes);
-        text.push_str(&word_wrap("Filling: ", &format!("{}, {size} so far", keyspace.name)));
+        let summary = match keyspace.partitions {
+            0 => keyspace.name.clone(),
+            _ => format!("{}, {} so far", keyspace.name, human_size(keyspace.data_bytes)),
+        };
+        text.push_str(&word_wrap("Filling: ", &summary));
     }
     if let count @ 1.. = overview.trash().count() {
-        let size = human_size(overview.trash_bytes());
+        let size = overview.trash_bytes().map_or_else(|| "data".to_owned(), human_size);
         let keyspaces = output::format_count(count, "keyspace");
         let summary = format!("{size} in {keyspaces}; see `coterie keyspace list --trash`");
         text.push_str(&word_wrap("Trash: ", &summary));
@@ -557,7 +560,11 @@ fn report_cell(node: &Member, format: impl FnOnce(&NodeReport) -> String) -> Str
 
 /// Like [`report_cell`], but also shows a dash while a starting member has not counted any data.
 fn size_cell(node: &Member, format: impl FnOnce(&NodeReport) -> String) -> String {
-    let is_known = |report: &NodeReport| report.is_ready() || report.data_bytes > 0;
+    let is_known = |report: &NodeReport| {
+        report.data_bytes > 0
+            || report.keyspaces.iter().any(|keyspace| keyspace.partitions > 0)
+            || report.is_ready() && node.partitions == 0
+    };
     report_cell(node, |report| if is_known(report) { format(report) } else { "-".to_owned() })
 }
 

@@ -45,9 +45,12 @@ impl Overview {
         self.hidden_keyspaces.iter().filter(|keyspace| keyspace.is_hidden_as(HiddenReason::Trash))
     }
 
-    /// Returns the approximate size of one copy of the keys and values in the trash.
-    pub fn trash_bytes(&self) -> u64 {
-        self.trash().map(|keyspace| keyspace.data_bytes).fold(0, u64::saturating_add)
+    /// Returns the approximate size of one copy of the keys and values in the trash, or `None` if
+    /// no replica has counted one of its keyspaces yet.
+    pub fn trash_bytes(&self) -> Option<u64> {
+        self.trash().try_fold(0_u64, |total, keyspace| {
+            (keyspace.partitions > 0).then_some(total.saturating_add(keyspace.data_bytes))
+        })
     }
 }
 
@@ -149,5 +152,24 @@ impl Activity {
     /// Creates the status of the background activity `name`.
     pub fn new(name: &str, state: &str, detail: String) -> Activity {
         Activity { name: name.to_owned(), state: state.to_owned(), detail }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trash_has_no_size_until_all_its_keyspaces_are_counted() {
+        let trashed = |partitions, data_bytes| KeyspaceReport {
+            partitions,
+            data_bytes,
+            hidden_reason: Some(HiddenReason::Trash.name().to_owned()),
+            ..Default::default()
+        };
+        let size =
+            |hidden_keyspaces| Overview { hidden_keyspaces, ..Default::default() }.trash_bytes();
+        assert_eq!(size(vec![trashed(4, 10), trashed(1, 5)]), Some(15));
+        assert_eq!(size(vec![trashed(4, 10), trashed(0, 0)]), None);
     }
 }

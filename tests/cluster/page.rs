@@ -211,6 +211,21 @@ fn run_cli(node: &NodeProcess, arguments: &[&str]) {
 
 #[test]
 #[ignore = "requires Chromium and chromedriver"]
+fn console_does_not_show_zero_keys_before_they_are_counted() {
+    // The seed is never started.
+    let mut cluster = Cluster::prepare(2, &[]);
+    let node = &mut cluster.nodes[1];
+    node.start();
+    wait_until("the node responds", WAIT_TIMEOUT, || node.status().map(drop));
+    let browser = Browser::open(&node.url("/ui"));
+    browser.wait_for_text("summary", "not counted yet");
+    browser.click("#nodes a", "n2");
+    browser.wait_for_text("node", "not counted yet");
+    browser.assert_no_script_errors();
+}
+
+#[test]
+#[ignore = "requires Chromium and chromedriver"]
 fn open_console_tracks_node_failures() {
     let mut cluster = Cluster::start_with(3, &["--partitions=16"]);
     run_cli(&cluster.nodes[0], &["put", "<img src=x>", "12345", "--level", "all"]);

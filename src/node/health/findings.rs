@@ -93,7 +93,7 @@ fn advise_on_trash(mut finding: Finding, overview: &Overview) -> Finding {
     finding.remedy = format!(
         "The trash holds {}: see `coterie keyspace list --trash`, and purge what you no longer need, \
          as in `coterie keyspace drop --purge {}`. {}",
-        human_size(overview.trash_bytes()),
+        overview.trash_bytes().map_or_else(|| "data".to_owned(), human_size),
         shell_operand(&largest.name),
         finding.remedy
     );

@@ -5,7 +5,7 @@ import { createLoadCharts } from "./chart.js";
 import { badge, card, consoleUrl, factList, h, pageHeader, pageUrl, placeholder, setContent, statTile, table } from "./dom.js";
 import { eventList } from "./events.js";
 import { formatCount, formatDuration, formatKey, formatLatency, formatSize, plural } from "./format.js";
-import { findingLines, keyspaceTable, loadTiles, stateBadge, taskCard } from "./overview.js";
+import { findingLines, hasSize, keyspaceTable, loadTiles, stateBadge, taskCard, uncountedKeysTile } from "./overview.js";
 
 const MAX_NODE_EVENTS = 10;
 const ACTIVITY_TONES = { busy: "ok", throttled: "warning", waiting: "warning", failed: "error" };
@@ -30,10 +30,11 @@ function identityFacts(node) {
   });
 }
 
-function reportTiles(report) {
+function reportTiles(node) {
+  const { report } = node;
   return [
     loadTiles(report.load),
-    statTile("Keys", formatCount(report.key_count), `${formatSize(report.data_bytes)} of data`),
+    hasSize(node) ? statTile("Keys", formatCount(report.key_count), `${formatSize(report.data_bytes)} of data`) : uncountedKeysTile(),
     statTile("Disk used", formatSize(report.disk_used_bytes), `${formatSize(report.disk_free_bytes)} free`),
   ];
 }
@@ -97,7 +98,7 @@ export function createNodePage({ id }) {
         pageHeader([node.name, stateBadge(node, overview.findings)], `Holds ${plural(node.partitions, "partition")}`),
         findings.length > 0 && h("div", { class: `banner ${node.state === "up" ? "warning" : "error"}` },
           findings.map(findingLines)),
-        report && h("div", { class: "tiles" }, reportTiles(report)));
+        report && h("div", { class: "tiles" }, reportTiles(node)));
       charts.update(report?.history ?? []);
       setContent(details,
         taskCard(overview.tasks.filter((task) => task.node === node.name)),

@@ -7,7 +7,7 @@ import { createLoadCharts } from "./chart.js";
 import { createConvergenceCard, formatLag } from "./convergence.js";
 import { badge, card, dot, h, pageHeader, pageUrl, setContent, statTile, table, withCodeSpans } from "./dom.js";
 import { eventList } from "./events.js";
-import { formatCount, formatDuration, formatKeyspaceKind, formatLatency, formatRegionReplicas, formatSize, plural } from "./format.js";
+import { formatCount, formatDuration, formatKeyspaceKind, formatLatency, formatRegionReplicas, formatSize, NONE, plural } from "./format.js";
 import { RingCard } from "./ring-card.js";
 import { nodeColor } from "./ring.js";
 
@@ -48,6 +48,14 @@ export function loadTiles(load) {
   ];
 }
 
+// After a start, a keyspace has no partitions in a report until a replica has counted its keys.
+const isCounted = (keyspace) => keyspace.partitions > 0;
+
+export const hasSize = ({ report, partitions }) =>
+  report.data_bytes > 0 || report.keyspaces.some(isCounted) || (report.serving?.ready && !partitions);
+
+export const uncountedKeysTile = () => statTile("Keys", NONE, "not counted yet");
+
 function summaryTiles({ nodes, keyspaces, load }) {
   const sum = (field) => keyspaces.reduce((total, keyspace) => total + keyspace[field], 0);
   // Zones in different regions may have the same name.
@@ -58,7 +66,9 @@ function summaryTiles({ nodes, keyspaces, load }) {
   return [
     statTile("Nodes up", `${up} of ${nodes.length}`, domains.length ? `in ${domains.join(" and ")}` : "no zones configured"),
     loadTiles(load),
-    statTile("Keys", formatCount(sum("key_count")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
+    keyspaces.some(isCounted)
+      ? statTile("Keys", formatCount(sum("key_count")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`)
+      : uncountedKeysTile(),
   ];
 }
 
@@ -72,7 +82,7 @@ function nodeTable({ nodes, findings }) {
     Version: reported((report) => report.binary_version),
     ">Uptime": reported((report) => formatDuration(report.uptime_ms)),
     ">Partitions": (node) => node.partitions,
-    ">Data": reported((report) => formatSize(report.data_bytes)),
+    ">Data": (node) => (node.report && hasSize(node) ? formatSize(node.report.data_bytes) : null),
     ">Disk free": reported((report) => formatSize(report.disk_free_bytes)),
     ">Requests/s": reported((report) => formatCount(requestRate(report.load))),
     ">p99": reported((report) => formatLatency(report.load.p99_us)),
@@ -132,7 +142,7 @@ function recommendationCard(recommendations) {
 export function createOverviewPage({ keyspace }) {
   const header = h("div");
   const health = h("div", { id: "health", "aria-live": "polite" });
-  const tiles = h("div", { class: "tiles" });
+  const tiles = h("div", { id: "summary", class: "tiles" });
   const tasks = h("div", { id: "tasks" });
   const ring = new RingCard(keyspace ?? DEFAULT_KEYSPACE);
   const convergence = createConvergenceCard();
