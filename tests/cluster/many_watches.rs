@@ -38,6 +38,27 @@ fn one_connection_holds_more_than_a_thousand_watches() {
     }
 }
 
+/// The unread events exceed the 5 MiB that an HTTP/2 connection buffers by default.
+#[test]
+fn unread_watches_block_neither_calls_nor_other_watches_of_their_client() {
+    let cluster = start_cluster(1, "--partitions=4");
+    Runtime::new().expect("a runtime").block_on(async {
+        for mode in MODES {
+            let keyspace = connect(&cluster.nodes[0], mode);
+            let mut unread = open(&keyspace, 4).await;
+            let mut read = open(&keyspace, 1).await;
+            let mut value = String::new();
+            for number in 0..40 {
+                value = format!("{number}{}", "x".repeat(64 << 10));
+                keyspace.put("hot", value.clone()).await.expect("the write succeeds");
+                expect_value(&mut read, &value).await;
+            }
+            timeout(WAIT_TIMEOUT, open(&keyspace, 1)).await.expect("another watch opens");
+            expect_value(&mut unread, &value).await;
+        }
+    });
+}
+
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn ten_thousand_watches_survive_a_node_failure_and_stalled_consumers() {
