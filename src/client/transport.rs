@@ -44,6 +44,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// its own connection to the member.
 const RELAYED_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The input that is buffered for a streaming response while the application does not read it.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The largest window that HTTP/2 allows. Unread input also occupies the window of its connection,
+/// so a smaller one would let a few unread streams block all others.
+const STREAMS_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+
 /// Maximum size of a pipelined request. A larger one would delay the other calls and gain little
 /// from pipelining.
 const MAX_PIPELINED_BYTES: usize = 128 << 10;
@@ -62,18 +68,34 @@ pub(crate) fn is_large(request: &EncodedRequest) -> bool {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) address: Arc<str>,
-    channel: Channel,
+    calls: CountedChannel,
+    /// Carries the streaming responses, such as watches. The application may leave them unread,
+    /// which must not block its calls.
+    streaming: CountedChannel,
     /// The authentication token that is sent with every request, if the client has one.
     token: Option<BearerToken>,
     cluster: ClusterPin,
-    /// Number of times that the connection has been established.
-    connect_count: Arc<AtomicUsize>,
-    /// The value of `connect_count` when the client found that the node does not support
+    /// The connect count of `calls` when the client found that the node does not support
     /// pipelining, or 0 if that has not happened. Requests use unary calls as long as this field
-    /// equals `connect_count`, so pipelining is tried again after a reconnect.
+    /// equals that count, so pipelining is tried again after a reconnect.
     unary_only_at_connect_count: AtomicUsize,
     streams: Mutex<PipelineStreams>,
     pub(crate) input: InputCounter,
+}
+
+/// An HTTP/2 connection that is established on first use.
+#[derive(Debug)]
+struct CountedChannel {
+    channel: Channel,
+    connect_count: Arc<AtomicUsize>,
+}
+
+impl CountedChannel {
+    /// Returns how often the connection has been established. While that is 0, no request can have
+    /// reached the node.
+    fn connect_count(&self) -> usize {
+        self.connect_count.load(Ordering::Acquire)
+    }
 }
 
 /// A connection's current pipeline stream, and the tasks that receive responses on its streams.
@@ -122,29 +144,40 @@ impl Connection {
             }
         });
         let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let connect_count = Arc::new(AtomicUsize::new(0));
+        let endpoint = endpoint.connect_timeout(timeout);
         let input = InputCounter::default();
-        let connector = Connector { tls, connect_count: connect_count.clone(), relay };
-        let connector = MonitoredConnector(connector, input.clone());
-        let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
+        let open = |endpoint: &Endpoint| {
+            let connect_count = Arc::new(AtomicUsize::new(0));
+            let (tls, relay) = (tls.clone(), relay.clone());
+            let connector = Connector { tls, connect_count: connect_count.clone(), relay };
+            let connector = MonitoredConnector(connector, input.clone());
+            CountedChannel {
+                channel: endpoint.connect_with_connector_lazy(connector),
+                connect_count,
+            }
+        };
+        let calls = open(&endpoint);
+        let streaming = open(
+            &endpoint
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(STREAMS_CONNECTION_WINDOW_BYTES),
+        );
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
         Connection {
             address: address.into(),
-            channel,
+            calls,
+            streaming,
             token,
             cluster,
-            connect_count,
             unary_only_at_connect_count,
             streams,
             input,
         }
     }
 
-    /// Returns whether the connection was ever established. If it never was, no request can have
-    /// reached the node.
-    fn was_established(&self) -> bool {
-        self.connect_count.load(Ordering::Acquire) > 0
+    fn channel_for(&self, request: &EncodedRequest) -> &CountedChannel {
+        if request.is_streaming { &self.streaming } else { &self.calls }
     }
 
     /// Sends the request once, and waits for the response for `timeout`, or until the call's `deadline`
@@ -173,7 +206,7 @@ impl Connection {
         };
         // If no connection was ever established, the request cannot have been sent.
         let (source, message) = match error.source {
-            ErrorSource::NoResponse if !self.was_established() => {
+            ErrorSource::NoResponse if self.channel_for(request).connect_count() == 0 => {
                 (ErrorSource::NoConnection, "timed out while connecting".to_owned())
             }
             ErrorSource::NoResponse => {
@@ -211,8 +244,7 @@ impl Connection {
         // If the node knows the method, it is pipelining that it lacks. Keep to unary calls.
         if was_unimplemented && !response.as_ref().is_err_and(|it| it.code() == Code::Unimplemented)
         {
-            let connect_count = self.connect_count.load(Ordering::Acquire);
-            self.unary_only_at_connect_count.store(connect_count, Ordering::Relaxed);
+            self.unary_only_at_connect_count.store(self.calls.connect_count(), Ordering::Relaxed);
         }
         response.map_err(|status| AttemptError::from_status(&status))
     }
@@ -220,7 +252,7 @@ impl Connection {
     /// Returns the open pipeline stream, opening one if necessary. Returns `None` if the node does
     /// not support pipelining.
     fn pipeline_stream(&self) -> Option<Arc<Pipeline>> {
-        let connect_count = self.connect_count.load(Ordering::Acquire);
+        let connect_count = self.calls.connect_count();
         if connect_count > 0
             && self.unary_only_at_connect_count.load(Ordering::Relaxed) == connect_count
         {
@@ -233,7 +265,7 @@ impl Connection {
         while streams.receivers.try_join_next().is_some() {}
         let stream = Arc::new(Pipeline::default());
         let request = self.request_with_metadata(());
-        let running = stream.clone().run(self.channel.clone(), request, self.cluster.clone());
+        let running = stream.clone().run(self.calls.channel.clone(), request, self.cluster.clone());
         streams.receivers.spawn(running);
         streams.current = Some(stream.clone());
         Some(stream)
@@ -245,8 +277,8 @@ impl Connection {
         request: &EncodedRequest,
         timeout: Option<Duration>,
     ) -> Result<NodeResponse, Status> {
-        let channel =
-            MonitoredStreams { channel: self.channel.clone(), is_streaming: request.is_streaming };
+        let channel = self.channel_for(request).channel.clone();
+        let channel = MonitoredStreams { channel, is_streaming: request.is_streaming };
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(request.path);
