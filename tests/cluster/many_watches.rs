@@ -42,9 +42,11 @@ fn one_connection_holds_more_than_a_thousand_watches() {
 #[test]
 fn unread_watches_block_neither_calls_nor_other_watches_of_their_client() {
     let cluster = start_cluster(1, "--partitions=4");
-    Runtime::new().expect("a runtime").block_on(async {
-        for mode in MODES {
-            let keyspace = connect(&cluster.nodes[0], mode);
+    let node = &cluster.nodes[0];
+    let runtime = Runtime::new().expect("a runtime");
+    for mode in MODES {
+        runtime.block_on(async {
+            let keyspace = connect(node, mode);
             let mut unread = open(&keyspace, 4).await;
             let mut read = open(&keyspace, 1).await;
             let mut value = String::new();
@@ -55,8 +57,13 @@ fn unread_watches_block_neither_calls_nor_other_watches_of_their_client() {
             }
             timeout(WAIT_TIMEOUT, open(&keyspace, 1)).await.expect("another watch opens");
             expect_value(&mut unread, &value).await;
-        }
-    });
+        });
+        // A watch that is blocked times out, and then recovers with another request.
+        let metrics = node.get("/metrics").text();
+        let labels = format!(r#"{{keyspace="{mode}",operation="watch",result="ok"}} "#);
+        let requests = metrics.lines().find_map(|line| line.split_once(&labels));
+        assert_eq!(requests.map(|(_, count)| count), Some("6"), "{mode}");
+    }
 }
 
 #[test]
