@@ -108,7 +108,7 @@ pub(crate) struct ClientCore {
     pub(crate) cluster: ClusterPin,
     /// The name or ID of the member to which the nodes relay all connections, if any.
     relay_to: Option<String>,
-    /// One connection for each node address that has been used.
+    /// The connections to each node address that has been used.
     connections: Mutex<BTreeMap<Arc<str>, ConnectionSlot>>,
     /// The probes of suspended nodes. They are aborted when the client is dropped.
     probes: Mutex<JoinSet<()>>,
@@ -388,7 +388,7 @@ impl ClientCore {
         };
         loop {
             let threshold = self.routing.lock().latencies.overdue_threshold(class);
-            let has_data = connection.input.watch_for_data();
+            let has_data = connection.call_input().watch_for_data();
             tokio::time::sleep(threshold).await;
             // A large response is arriving, with which a hedge would only compete.
             if has_data() && self.routing.lock().is_silent(address, threshold, now()) {

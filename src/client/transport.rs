@@ -64,7 +64,7 @@ pub(crate) fn is_large(request: &EncodedRequest) -> bool {
     request.field.len() > MAX_PIPELINED_BYTES
 }
 
-/// A connection to one node.
+/// The connections to one address.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) address: Arc<str>,
@@ -80,7 +80,6 @@ pub(crate) struct Connection {
     /// equals that count, so pipelining is tried again after a reconnect.
     unary_only_at_connect_count: AtomicUsize,
     streams: Mutex<PipelineStreams>,
-    pub(crate) input: InputCounter,
 }
 
 /// An HTTP/2 connection that is established on first use.
@@ -88,6 +87,7 @@ pub(crate) struct Connection {
 struct CountedChannel {
     channel: Channel,
     connect_count: Arc<AtomicUsize>,
+    input: InputCounter,
 }
 
 impl CountedChannel {
@@ -145,16 +145,14 @@ impl Connection {
         });
         let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         let endpoint = endpoint.connect_timeout(timeout);
-        let input = InputCounter::default();
         let open = |endpoint: &Endpoint| {
+            let input = InputCounter::default();
             let connect_count = Arc::new(AtomicUsize::new(0));
             let (tls, relay) = (tls.clone(), relay.clone());
             let connector = Connector { tls, connect_count: connect_count.clone(), relay };
             let connector = MonitoredConnector(connector, input.clone());
-            CountedChannel {
-                channel: endpoint.connect_with_connector_lazy(connector),
-                connect_count,
-            }
+            let channel = endpoint.connect_with_connector_lazy(connector);
+            CountedChannel { channel, connect_count, input }
         };
         let calls = open(&endpoint);
         let streaming = open(
@@ -172,8 +170,13 @@ impl Connection {
             cluster,
             unary_only_at_connect_count,
             streams,
-            input,
         }
+    }
+
+    /// Returns the counter of the input of calls. It excludes streaming responses, which can come from
+    /// another node if the address is that of a load balancer.
+    pub(crate) fn call_input(&self) -> &InputCounter {
+        &self.calls.input
     }
 
     fn channel_for(&self, request: &EncodedRequest) -> &CountedChannel {
@@ -192,7 +195,7 @@ impl Connection {
         // The responses to earlier requests arrive in the first half, even if the node then freezes.
         let mut result = tokio::time::timeout(timeout / 2, &mut response).await;
         while result.is_err() && !deadline.remaining().is_zero() {
-            let has_data = self.input.watch_for_data();
+            let has_data = self.channel_for(request).input.watch_for_data();
             let period = (timeout / 2).min(deadline.remaining());
             result = tokio::time::timeout(period, &mut response).await;
             if !has_data() {

@@ -47,10 +47,10 @@ fn unread_watches_block_neither_calls_nor_other_watches_of_their_client() {
     for mode in MODES {
         runtime.block_on(async {
             let keyspace = connect(node, mode);
-            let mut unread = open(&keyspace, 4).await;
+            let mut unread = open(&keyspace, 24).await;
             let mut read = open(&keyspace, 1).await;
             let mut value = String::new();
-            for number in 0..40 {
+            for number in 0..12 {
                 value = format!("{number}{}", "x".repeat(64 << 10));
                 keyspace.put("hot", value.clone()).await.expect("the write succeeds");
                 expect_value(&mut read, &value).await;
@@ -62,7 +62,7 @@ fn unread_watches_block_neither_calls_nor_other_watches_of_their_client() {
         let metrics = node.get("/metrics").text();
         let labels = format!(r#"{{keyspace="{mode}",operation="watch",result="ok"}} "#);
         let requests = metrics.lines().find_map(|line| line.split_once(&labels));
-        assert_eq!(requests.map(|(_, count)| count), Some("6"), "{mode}");
+        assert_eq!(requests.map(|(_, count)| count), Some("26"), "{mode}");
     }
 }
 
