@@ -7,7 +7,8 @@ use_rust_for() {
     [ ! -d "$(rustc --print target-libdir --target "$1")" ] || return 0
     local tools=$PWD/target/cross/rust
     [ -x "$tools/bin/rustc" ] ||
-        install_conda "$tools" rust=1.100 rust-std-aarch64-{apple-darwin,unknown-linux-gnu}
+        install_conda "$tools" rust=1.100 rust-std-aarch64-{apple-darwin,unknown-linux-gnu} ||
+        skip "needs the standard library for $1; run 'rustup target add $1'"
     PATH="$tools/bin:$PATH"
     export CARGO=$tools/bin/cargo RUSTC=$tools/bin/rustc
     unset LD_LIBRARY_PATH
