@@ -148,7 +148,8 @@ impl Connection {
         let open = |endpoint: &Endpoint| {
             let input = InputCounter::default();
             let connect_count = Arc::new(AtomicUsize::new(0));
-            let (tls, relay) = (tls.clone(), relay.clone());
+            let tls = tls.clone();
+            let relay = relay.clone();
             let connector = Connector { tls, connect_count: connect_count.clone(), relay };
             let connector = MonitoredConnector(connector, input.clone());
             let channel = endpoint.connect_with_connector_lazy(connector);
