@@ -1,7 +1,7 @@
 //! Supervises a node's background tasks, its *workers*.
 //!
-//! Every worker has a name, under which [`Workers::reports`] lists its progress
-//! and its last error. Workers that do the same job, for example for different peers, share a name.
+//! Every worker has a name, under which [`Workers::reports`] lists its progress and its last error.
+//! Workers that do the same job, for example for different peers, share a name.
 //!
 //! A panic fails the node, which then restarts, because the worker may have left shared state
 //! inconsistent. Only a *restartable* worker is started again instead. It must keep its state in

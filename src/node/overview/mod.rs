@@ -103,7 +103,10 @@ fn sum_keyspaces(
     // replica that reported it, so scale them down to one copy per partition. Lagging replicas
     // make the result too low, so never report less than the largest count from a single node.
     let deduplicate = |sum: KeyspaceReport| {
-        let partitions = if sum.partitions == 0 { 0 } else { sum.shards.unwrap_or(partitions) };
+        let total = sum.shards.unwrap_or(partitions);
+        // That some partitions are empty does not show that the keyspace is.
+        let is_unknown = sum.partitions == 0 || sum.key_count == 0 && sum.partitions < total;
+        let partitions = if is_unknown { 0 } else { total };
         let share = f64::from(partitions) / f64::from(sum.partitions.max(1));
         let size = |field: fn(&KeyspaceReport) -> u64| {
             let largest =

@@ -27,6 +27,16 @@ fn replicated_keys_are_counted_once_despite_missing_node_report() {
     );
 }
 
+#[test]
+fn keyspace_is_not_called_empty_while_some_partitions_are_not_reported() {
+    let mut overview = healthy_cluster_overview(2);
+    let keyspace = KeyspaceReport { partitions: 4, shards: Some(8), ..Default::default() };
+    overview.nodes.iter_mut().for_each(|node| report_mut(node).keyspaces = vec![keyspace.clone()]);
+    assert_eq!(aggregate_overview(overview.clone()).keyspaces[0].partitions, 8);
+    kill_node(&mut overview.nodes, 1);
+    assert_eq!(aggregate_overview(overview).keyspaces[0].partitions, 0);
+}
+
 fn counter_sample(second: u64, reads: u64, bucket: usize) -> CounterSample {
     let mut totals = RequestTotals { reads, ..RequestTotals::default() };
     totals.latency_buckets[bucket] = reads;
